@@ -1,6 +1,6 @@
-"""Urgent mail passes what waits, on every kind of queue; and neither it nor anything else keeps the rest waiting.
+"""High-priority mail overtakes a backlog on every queue type, without starving other mail.
 
-Counted in messages, never in seconds. ``LONG=1``: behind a hundred thousand.
+Positions are counted in messages, not seconds. With ``LONG=1`` the backlog is 100,000 messages.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ async def connect(kind: str, tmp_path: Path, request: pytest.FixtureRequest) -> 
             address = request.getfixturevalue("rabbitmq").address
 
         async def connect(**options: object) -> Broker:
-            known = {"type": kind} if kind != "embedded" else {}
-            broker = open_broker(BrokerOptions(addresses=parse_addresses(address), **known, **options))  # type: ignore[arg-type]  # passed on
+            queue_type = {"type": kind} if kind != "embedded" else {}
+            broker = open_broker(BrokerOptions(addresses=parse_addresses(address), **queue_type, **options))  # type: ignore[arg-type]  # passed on
             await broker.start()
             stack.push_async_callback(broker.close)
             return broker
@@ -53,7 +53,7 @@ async def connect(kind: str, tmp_path: Path, request: pytest.FixtureRequest) -> 
 
 
 async def publish_many(broker: Broker, queue: str, count: int, *, body: bytes = b"news", priority: int = 0) -> None:
-    """Publish, a thousand at a time."""
+    """Publish *count* messages in batches of 1,000."""
     for start in range(0, count, 1000):
         await asyncio.gather(
             *(
@@ -63,8 +63,8 @@ async def publish_many(broker: Broker, queue: str, count: int, *, body: bytes = 
         )
 
 
-async def consumed(broker: Broker, queue: str, count: int) -> list[bytes]:
-    """Take *count* messages, and return their bodies in the order they came."""
+async def consume_bodies(broker: Broker, queue: str, count: int) -> list[bytes]:
+    """Consume *count* messages, and return their bodies in order of arrival."""
     inbox = Inbox(ack=True)
     consumer = broker.consume(queue, prefetch=PREFETCH, on_message=inbox)
     await inbox.wait(count, timeout_s=10 * MAX_WAIT_S)
@@ -72,18 +72,16 @@ async def consumed(broker: Broker, queue: str, count: int) -> list[bytes]:
     return inbox.bodies
 
 
-async def test_urgent_mail_passes_a_newsletter(connect: Connect) -> None:
-    """What is put in behind a long backlog comes before nearly all of it, with rabbitmq-maxpriority or without."""
+async def test_high_priority_message_overtakes_backlog(connect: Connect) -> None:
     broker = await connect(max_priority=4)
     queue = await unique_queue(broker, ladder=True)
     await publish_many(broker, queue, BACKLOG)
     await broker.publish(queue, queue_message(b"urgent", priority=9), timeout_s=MAX_WAIT_S)
-    bodies = await consumed(broker, queue, BACKLOG // 2)
+    bodies = await consume_bodies(broker, queue, BACKLOG // 2)
     assert bodies.index(b"urgent") <= 2 * PREFETCH
 
 
-async def test_urgent_mail_passes_a_newsletter_after_a_delay(connect: Connect) -> None:
-    """A retry is as urgent as the first attempt was."""
+async def test_delayed_high_priority_message_still_overtakes_backlog(connect: Connect) -> None:
     broker = await connect()
     queue = await unique_queue(broker, ladder=True)
     await publish_many(broker, queue, BACKLOG)
@@ -94,24 +92,23 @@ async def test_urgent_mail_passes_a_newsletter_after_a_delay(connect: Connect) -
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=PREFETCH, on_message=inbox)
     messages = await inbox.wait(BACKLOG // 2, timeout_s=10 * MAX_WAIT_S)
-    place = inbox.bodies.index(b"urgent")
-    assert place <= 2 * PREFETCH
-    assert messages[place].priority == 9
+    position = inbox.bodies.index(b"urgent")
+    assert position <= 2 * PREFETCH
+    assert messages[position].priority == 9
 
 
-async def test_urgent_mail_leaves_the_rest_its_share(connect: Connect) -> None:
-    """Where everything is urgent, what is not is served all the same, long before the end."""
+async def test_high_priority_backlog_does_not_starve_normal_mail(connect: Connect) -> None:
     broker = await connect()
     queue = await unique_queue(broker, ladder=True)
     await publish_many(broker, queue, 1500, body=b"urgent", priority=7)
     await publish_many(broker, queue, 20, body=b"plain")
-    assert (await consumed(broker, queue, 1000)).count(b"plain") == 20
+    assert (await consume_bodies(broker, queue, 1000)).count(b"plain") == 20
 
 
-async def test_mail_with_and_without_priority_is_served_in_turn(
+async def test_unset_default_and_low_priorities_are_consumed_in_publish_order(
     connect: Connect, kind: str, rabbitmq: RabbitNode
 ) -> None:
-    """A program that sets no priority, mtaq itself, and who says 2: nobody waits until another's are gone."""
+    """Other programs set no AMQP priority, and their mail must neither overtake mtaq's nor wait behind it."""
     if kind == "embedded":
         pytest.skip("only mtaq publishes there")
     broker = await connect()
@@ -123,13 +120,12 @@ async def test_mail_with_and_without_priority_is_served_in_turn(
         for _ in range(1000):
             await channel.basic_publish(b"theirs", routing_key=queue)
     await publish_many(broker, queue, 20, body=b"ours")
-    bodies = await consumed(broker, queue, 1060)
+    bodies = await consume_bodies(broker, queue, 1060)
     assert b"theirs" not in bodies[:40]
     assert bodies[-20:] == [b"ours"] * 20
 
 
-async def test_delays_know_one_priority(connect: Connect) -> None:
-    """After a sweep that moves nothing, delayed messages come out in the order of their times, whatever they are."""
+async def test_scanning_delay_queues_does_not_reorder_messages_by_priority(connect: Connect) -> None:
     broker = await connect()
     queue = await unique_queue(broker, ladder=True)
     for number in range(16):
@@ -137,13 +133,12 @@ async def test_delays_know_one_priority(connect: Connect) -> None:
         await broker.publish(queue, sent, timeout_s=MAX_WAIT_S, delay_s=16)
         await asyncio.sleep(0.2)
     await broker.scan(queue, lambda _: None, delayed=True)
-    bodies = await consumed(broker, queue, 16)
-    places = [bodies.index(b"%d" % number) for number in range(16)]
-    assert all(abs(place - number) <= 5 for number, place in enumerate(places)), bodies
+    bodies = await consume_bodies(broker, queue, 16)
+    positions = [bodies.index(b"%d" % number) for number in range(16)]
+    assert all(abs(position - number) <= 5 for number, position in enumerate(positions)), bodies
 
 
-async def test_a_sweep_sees_urgent_mail(connect: Connect) -> None:
-    """Looking through the outbox shows what is urgent, delayed or not."""
+async def test_queue_scan_includes_ready_and_delayed_high_priority_mail(connect: Connect) -> None:
     broker = await connect()
     queue = await unique_queue(broker, ladder=True)
     await broker.publish(queue, queue_message(b"now", priority=5), timeout_s=MAX_WAIT_S)
@@ -154,8 +149,8 @@ async def test_a_sweep_sees_urgent_mail(connect: Connect) -> None:
     assert seen == [(b"now", 5), (b"later", 6)]
 
 
-async def test_without_the_urgent_queue(rabbitmq: RabbitNode) -> None:
-    """Where nobody made it and mtaq may not, everything works as ever; once it is there it is used."""
+async def test_high_priority_mail_is_delivered_when_urgent_queue_is_missing(rabbitmq: RabbitNode) -> None:
+    """With ``rabbitmq-declare: false``, mtaq cannot create the queue."""
     async with contextlib.AsyncExitStack() as stack:
 
         async def connect(**options: object) -> RabbitMQBroker:
@@ -164,21 +159,20 @@ async def test_without_the_urgent_queue(rabbitmq: RabbitNode) -> None:
             stack.push_async_callback(broker.close)
             return broker
 
-        maker, queue = await connect(), unique_name()
-        await maker.declare([QueueSpec(name=queue, ladder=True)])
+        declaring, queue = await connect(), unique_name()
+        await declaring.declare([QueueSpec(name=queue, ladder=True)])
         channel = await (await stack.enter_async_context(aiormq.connect(rabbitmq.address))).channel()
         await channel.queue_delete(urgent_queue(queue))
-        careful = await connect(declare=False)
-        assert await careful.declare([QueueSpec(name=queue, ladder=True)]) is False
-        await careful.publish(queue, queue_message(b"now", priority=9), timeout_s=MAX_WAIT_S)
-        await careful.publish(queue, queue_message(b"later", priority=9), timeout_s=MAX_WAIT_S, delay_s=1)
+        non_declaring = await connect(declare=False)
+        assert await non_declaring.declare([QueueSpec(name=queue, ladder=True)]) is False
+        await non_declaring.publish(queue, queue_message(b"now", priority=9), timeout_s=MAX_WAIT_S)
+        await non_declaring.publish(queue, queue_message(b"later", priority=9), timeout_s=MAX_WAIT_S, delay_s=1)
         inbox = Inbox(ack=True)
-        careful.consume(queue, prefetch=PREFETCH, on_message=inbox)
+        non_declaring.consume(queue, prefetch=PREFETCH, on_message=inbox)
         assert [message.priority for message in await inbox.wait(2)] == [9, 9]
 
 
-async def test_maxpriority_starts_everywhere(rabbitmq: RabbitNode) -> None:
-    """rabbitmq-maxpriority is no reason not to start, whatever the type and the version."""
+async def test_queues_can_be_declared_with_maxpriority_for_every_queue_type(rabbitmq: RabbitNode) -> None:
     for kind in ("quorum", "classic"):
         options = BrokerOptions(addresses=parse_addresses(rabbitmq.address), type=kind, max_priority=4)  # type: ignore[arg-type]
         broker = RabbitMQBroker(options)

@@ -1,4 +1,4 @@
-"""Looking through queues and delay ladders, and moving what lies there: one suite for every adapter."""
+"""``Broker.scan`` and ``Broker.depths`` on queues and delay queues, with every broker adapter."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.queues import MAX_WAIT_S, Inbox, publish_all, queue_message, 
 from tests.support.rabbitmq import RabbitNode
 
 Connect = Callable[..., Awaitable[Broker]]
-AGAIN = {"redelivered": True}
+REDELIVERED = {"redelivered": True}
 
 
 @pytest.fixture(params=["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
@@ -32,7 +32,7 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> BrokerAddress:
 
 @pytest.fixture
 async def connect(address: BrokerAddress) -> AsyncIterator[Connect]:
-    """Opens brokers on the same queues, as several processes would, and closes them at the end."""
+    """Opens brokers that share the same queues, as several processes would."""
     async with contextlib.AsyncExitStack() as stack:
 
         async def connect(**options: object) -> Broker:
@@ -49,27 +49,27 @@ async def broker(connect: Connect) -> Broker:
     return await connect()
 
 
-def forwards(wanted: Callable[[ScannedMessage], bool]) -> Callable[[ScannedMessage], QueueMessage | None]:
-    """Have what is *wanted* published as it is, marked."""
+def move_if(predicate: Callable[[ScannedMessage], bool]) -> Callable[[ScannedMessage], QueueMessage | None]:
+    """Return a scan callback that republishes matching messages with a ``forwarded`` header."""
 
-    def choose(waiting: ScannedMessage) -> QueueMessage | None:
-        if not wanted(waiting):
+    def choose(scanned_message: ScannedMessage) -> QueueMessage | None:
+        if not predicate(scanned_message):
             return None
         return QueueMessage(
-            body=waiting.body,
-            type=waiting.type,
-            correlation_id=waiting.correlation_id,
-            publish_id=waiting.publish_id,
-            priority=waiting.priority,
-            headers={**waiting.headers, "forwarded": True},
+            body=scanned_message.body,
+            type=scanned_message.type,
+            correlation_id=scanned_message.correlation_id,
+            publish_id=scanned_message.publish_id,
+            priority=scanned_message.priority,
+            headers={**scanned_message.headers, "forwarded": True},
         )
 
     return choose
 
 
-def starts(letter: bytes) -> Callable[[ScannedMessage], QueueMessage | None]:
-    """Have messages published whose body begins with *letter*."""
-    return forwards(lambda waiting: waiting.body.startswith(letter))
+def move_if_prefixed(prefix: bytes) -> Callable[[ScannedMessage], QueueMessage | None]:
+    """Return a scan callback that republishes messages whose body starts with *prefix*."""
+    return move_if(lambda scanned_message: scanned_message.body.startswith(prefix))
 
 
 async def delay_all(broker: Broker, queue: str, bodies: list[bytes], delay_s: float) -> None:
@@ -83,14 +83,13 @@ async def delay_all(broker: Broker, queue: str, bodies: list[bytes], delay_s: fl
         )
 
 
-async def test_forward_from_the_ladder(broker: Broker) -> None:
-    """What is chosen comes at once as it was, whatever its delay, and nothing else does."""
+async def test_scan_releases_only_selected_delayed_messages_with_their_properties(broker: Broker) -> None:
     queue = await unique_queue(broker, ladder=True)
     for number, delay_s in enumerate((30, 700, 90_000, 40_000_000)):
         sent = queue_message(b"a%d" % number, publish_id=f"id-{number}", correlation_id=f"c{number}", priority=2)
         await broker.publish(queue, sent, timeout_s=MAX_WAIT_S, delay_s=delay_s)
         await broker.publish(queue, queue_message(b"b%d" % number), timeout_s=MAX_WAIT_S, delay_s=delay_s)
-    scanned = await broker.scan(queue, starts(b"a"), delayed=True)
+    scanned = await broker.scan(queue, move_if_prefixed(b"a"), delayed=True)
     assert (scanned.seen, scanned.moved, scanned.rejected) == (8, 4, 0)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=10, on_message=inbox)
@@ -104,8 +103,7 @@ async def test_forward_from_the_ladder(broker: Broker) -> None:
     assert sum(depth.delayed.values()) == 4
 
 
-async def test_what_is_left_keeps_its_time(broker: Broker) -> None:
-    """Messages that nobody chose come out in their old order and never early, those behind them included."""
+async def test_scan_leaves_unselected_delayed_messages_in_order_and_never_early(broker: Broker) -> None:
     queue = await unique_queue(broker, ladder=True)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=100, on_message=inbox)
@@ -115,50 +113,51 @@ async def test_what_is_left_keeps_its_time(broker: Broker) -> None:
         due[name] = time.monotonic() + delay_s
         await broker.publish(queue, queue_message(name), timeout_s=MAX_WAIT_S, delay_s=delay_s)
 
-    came: dict[bytes, float] = {}
-    collect = asyncio.create_task(note_times(inbox, came, 60))
+    arrived_at: dict[bytes, float] = {}
+    collect = asyncio.create_task(record_arrival_times(inbox, arrived_at, 60))
     for number in range(20):
         await delayed(b"b%02d" % number, 8)
     await delay_all(broker, queue, [b"a%02d" % number for number in range(50)], 8)
     for number in range(20, 40):
         await delayed(b"b%02d" % number, 9)
-    scanned = await broker.scan(queue, starts(b"a"), delayed=True)
+    scanned = await broker.scan(queue, move_if_prefixed(b"a"), delayed=True)
     assert scanned.moved == 50
     for number in range(40, 60):
         await delayed(b"b%02d" % number, 4.5)
     await collect
-    assert sorted(came) == sorted(due)
-    assert min(came[name] - due[name] for name in due) > -0.1
+    assert sorted(arrived_at) == sorted(due)
+    assert min(arrived_at[name] - due[name] for name in due) > -0.1
     for begin, end in ((0, 20), (20, 40), (40, 60)):
         names = [b"b%02d" % number for number in range(begin, end)]
-        assert sorted(names, key=came.__getitem__) == names
+        assert sorted(names, key=arrived_at.__getitem__) == names
 
 
-async def note_times(inbox: Inbox, came: dict[bytes, float], count: int) -> None:
-    """Note when bodies that begin with ``b`` came, until there are *count*."""
+async def record_arrival_times(inbox: Inbox, arrived_at: dict[bytes, float], count: int) -> None:
+    """Record the arrival time of bodies that start with ``b``, until there are *count*."""
     seen = 0
-    while len(came) < count:
+    while len(arrived_at) < count:
         for body in inbox.bodies[seen:]:
             seen += 1
             if body.startswith(b"b"):
-                came[body] = time.monotonic()
+                arrived_at[body] = time.monotonic()
         await asyncio.sleep(0.01)
 
 
-async def test_due_while_it_is_held(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A message whose time comes while others are being moved is not kept back by that, nor shown again."""
+async def test_delayed_message_that_falls_due_during_scan_is_still_delivered(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     queue = await unique_queue(broker, ladder=True)
     await broker.publish(queue, queue_message(b"first"), timeout_s=MAX_WAIT_S, delay_s=4)
     await delay_all(broker, queue, [b"second", b"third"], 30)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=10, on_message=inbox)
     seen: list[bytes] = []
-    # The queue says that there is one more than it has, so looking through it lasts until it is believed to be empty.
+    # The queue reports one message more than it has, so the scan lasts until its idle timeout.
     monkeypatch.setattr(scan, "IDLE_S", 60.0)
     monkeypatch.setattr(scan, "MAX_IDLE_S", 60.0)
 
-    def choose(waiting: ScannedMessage) -> QueueMessage | None:
-        seen.append(waiting.body)
+    def choose(scanned_message: ScannedMessage) -> QueueMessage | None:
+        seen.append(scanned_message.body)
         return None
 
     scanning = asyncio.create_task(broker.scan(queue, choose, delayed=True))
@@ -169,28 +168,26 @@ async def test_due_while_it_is_held(broker: Broker, monkeypatch: pytest.MonkeyPa
     assert seen.count(b"first") <= 1
 
 
-async def test_move_between_queues(broker: Broker) -> None:
-    """What is chosen goes to the other queue in its old order; what is not stays in its old order."""
+async def test_scan_moves_selected_messages_to_other_queue_and_keeps_rest_in_order(broker: Broker) -> None:
     source, target = await unique_queue(broker), await unique_queue(broker)
     await publish_all(broker, source, [b"%c%02d" % (b"ab"[number % 2], number) for number in range(40)])
-    assert (await broker.scan(source, starts(b"a"), destination=target)).moved == 20
-    there, left = Inbox(ack=True), Inbox(ack=True)
-    broker.consume(target, prefetch=50, on_message=there)
-    broker.consume(source, prefetch=50, on_message=left)
-    await there.wait(20)
-    await left.wait(20)
-    assert sorted(there.bodies) == [b"a%02d" % number for number in range(0, 40, 2)]
-    assert left.bodies == [b"b%02d" % number for number in range(1, 40, 2)]
+    assert (await broker.scan(source, move_if_prefixed(b"a"), destination=target)).moved == 20
+    moved, remaining = Inbox(ack=True), Inbox(ack=True)
+    broker.consume(target, prefetch=50, on_message=moved)
+    broker.consume(source, prefetch=50, on_message=remaining)
+    await moved.wait(20)
+    await remaining.wait(20)
+    assert sorted(moved.bodies) == [b"a%02d" % number for number in range(0, 40, 2)]
+    assert remaining.bodies == [b"b%02d" % number for number in range(1, 40, 2)]
 
 
-async def test_most(broker: Broker) -> None:
-    """No more messages are looked at than asked for, the oldest first, and all stay."""
+async def test_scan_limit_visits_oldest_messages_and_removes_none(broker: Broker) -> None:
     queue = await unique_queue(broker)
     await publish_all(broker, queue, [b"%02d" % number for number in range(30)])
     seen: list[bytes] = []
 
-    def choose(waiting: ScannedMessage) -> QueueMessage | None:
-        seen.append(waiting.body)
+    def choose(scanned_message: ScannedMessage) -> QueueMessage | None:
+        seen.append(scanned_message.body)
         return None
 
     scanned = await broker.scan(queue, choose, limit=7)
@@ -201,39 +198,35 @@ async def test_most(broker: Broker) -> None:
     assert depth.ready == 30
 
 
-async def test_changed_on_the_way(broker: Broker) -> None:
-    """What is published instead may have another body and other headers."""
+async def test_scan_can_replace_body_and_headers_of_message(broker: Broker) -> None:
     queue = await unique_queue(broker, ladder=True)
     await broker.publish(queue, queue_message(b"old", headers={"reason": "x"}), timeout_s=MAX_WAIT_S, delay_s=100)
-    await broker.scan(queue, lambda waiting: queue_message(b"new" * 1000, headers={"n": 1}), delayed=True)
+    await broker.scan(queue, lambda scanned_message: queue_message(b"new" * 1000, headers={"n": 1}), delayed=True)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=10, on_message=inbox)
-    (got,) = await inbox.wait(1)
-    assert (got.body, dict(got.headers)) == (b"new" * 1000, {"n": 1})
+    (message,) = await inbox.wait(1)
+    assert (message.body, dict(message.headers)) == (b"new" * 1000, {"n": 1})
 
 
-async def test_refused(broker: Broker) -> None:
-    """A message whose new queue does not exist stays where it is."""
+async def test_scan_keeps_message_when_destination_queue_is_missing(broker: Broker) -> None:
     queue = await unique_queue(broker)
     await publish_all(broker, queue, [b"a"])
     with contextlib.suppress(UnconfirmedPublish):
-        scanned = await broker.scan(queue, starts(b"a"), destination=unique_name())
+        scanned = await broker.scan(queue, move_if_prefixed(b"a"), destination=unique_name())
         assert (scanned.moved, scanned.rejected) == (0, 1)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=1, on_message=inbox)
     await inbox.wait(1)
 
 
-async def test_unknown_queue(broker: Broker) -> None:
-    """A queue that is not there is a failure, and its depth is none."""
+async def test_missing_queue_fails_scan_and_has_no_depth(broker: Broker) -> None:
     name = unique_name()
     with pytest.raises(UnconfirmedPublish):
-        await broker.scan(name, lambda waiting: None)
+        await broker.scan(name, lambda scanned_message: None)
     assert await broker.depths([name]) == {name: None}
 
 
-async def test_depths(broker: Broker) -> None:
-    """What lies in a queue and in its ladder is counted, and who consumes it."""
+async def test_depths_counts_ready_and_delayed_messages_and_consumers(broker: Broker) -> None:
     queue, other = await unique_queue(broker, ladder=True), await unique_queue(broker)
     await publish_all(broker, queue, ["1", "2", "3"])
     await delay_all(broker, queue, [b"x", b"y"], 60)
@@ -249,15 +242,15 @@ async def test_depths(broker: Broker) -> None:
         await asyncio.sleep(0.01)
 
 
-async def test_two_sweep_at_once(connect: Connect) -> None:
-    """Two that look through one ladder at the same time lose nothing and move nothing twice."""
+async def test_concurrent_scans_neither_lose_nor_duplicate_messages(connect: Connect) -> None:
     first, second = await connect(), await connect()
     queue = await unique_queue(first, ladder=True)
     await delay_all(first, queue, [b"a%03d" % number for number in range(300)], 100)
     results = await asyncio.gather(
-        first.scan(queue, starts(b"a"), delayed=True), second.scan(queue, starts(b"a"), delayed=True)
+        first.scan(queue, move_if_prefixed(b"a"), delayed=True),
+        second.scan(queue, move_if_prefixed(b"a"), delayed=True),
     )
-    rest = await first.scan(queue, starts(b"a"), delayed=True)
+    rest = await first.scan(queue, move_if_prefixed(b"a"), delayed=True)
     assert sum(each.moved for each in (*results, rest)) == 300
     inbox = Inbox(ack=True)
     first.consume(queue, prefetch=100, on_message=inbox)
@@ -266,8 +259,9 @@ async def test_two_sweep_at_once(connect: Connect) -> None:
 
 
 @pytest.mark.rabbitmq
-async def test_more_than_can_be_held(rabbitmq: RabbitNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beyond what consumers can hold, messages that nobody chose go back with the rest of their delay, marked."""
+async def test_scan_beyond_prefetch_capacity_republishes_unselected_messages_once(
+    rabbitmq: RabbitNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in (("MAX_CHANNELS", 2), ("MAX_PREFETCH", 30), ("MAX_READ_ONLY_PREFETCH", 30)):
         monkeypatch.setattr(scan, name, value)
     broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
@@ -276,14 +270,16 @@ async def test_more_than_can_be_held(rabbitmq: RabbitNode, monkeypatch: pytest.M
         queue = await unique_queue(broker, ladder=True)
         await delay_all(broker, queue, [b"b%03d" % number for number in range(150)], 15)
         await delay_all(broker, queue, [b"a%03d" % number for number in range(50)], 15)
-        assert (await broker.scan(queue, starts(b"a"), delayed=True, republish_headers=AGAIN)).moved == 50
+        assert (
+            await broker.scan(queue, move_if_prefixed(b"a"), delayed=True, republish_headers=REDELIVERED)
+        ).moved == 50
         inbox = Inbox(ack=True)
         broker.consume(queue, prefetch=200, on_message=inbox)
         await inbox.wait(50)
         assert len({body for body in inbox.bodies if body.startswith(b"a")}) == 50
         await inbox.wait(200)
         assert len(set(inbox.bodies)) == len(inbox.bodies) == 200
-        marked = [message for message in inbox.messages if message.headers == AGAIN]
+        marked = [message for message in inbox.messages if message.headers == REDELIVERED]
         assert 0 < len(marked) < 150
 
 
@@ -295,29 +291,30 @@ async def _closing(broker: Broker) -> AsyncIterator[None]:
         await broker.close()
 
 
-async def test_order_of_a_long_queue(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Looked through by several consumers, again and again, a queue has the same order."""
+async def test_repeated_scans_of_long_queue_see_same_order(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (("MAX_PREFETCH", 100), ("MAX_READ_ONLY_PREFETCH", 400)):
         monkeypatch.setattr(scan, name, value)
     queue = await unique_queue(broker)
     await delay_all(broker, queue, [b"%04d" % number for number in range(2500)], 0)
-    looks: list[list[bytes]] = [[], [], []]
-    for seen in looks:
-        await broker.scan(queue, lambda waiting, seen=seen: seen.append(waiting.body))  # type: ignore[misc]  # of this turn
-    assert len(set(looks[0])) == 2500
-    assert looks[0] == looks[1] == looks[2]
+    scans: list[list[bytes]] = [[], [], []]
+    for seen in scans:
+        await broker.scan(queue, lambda scanned_message, seen=seen: seen.append(scanned_message.body))  # type: ignore[misc]  # binds the loop variable
+    assert len(set(scans[0])) == 2500
+    assert scans[0] == scans[1] == scans[2]
 
 
 @pytest.mark.slow
-async def test_many(broker: Broker, capsys: pytest.CaptureFixture[str]) -> None:
-    """A large part of what waits is sent forward, each message once; in the long run 100,000 of 150,000."""
+async def test_scan_releases_selected_messages_from_large_delayed_backlog(
+    broker: Broker, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """With ``LONG=1``, it releases 100,000 of 150,000."""
     count = 100_000 if os.environ.get("LONG") else 2_000
     queue = await unique_queue(broker, ladder=True)
     await delay_all(broker, queue, [b"b%06d" % number + bytes(1500) for number in range(count // 2)], 3000)
     await delay_all(broker, queue, [b"a%06d" % number + bytes(1500) for number in range(count)], 5000)
-    began = time.monotonic()
-    scanned = await broker.scan(queue, starts(b"a"), delayed=True, republish_headers=AGAIN)
-    took_s = time.monotonic() - began
+    started_at = time.monotonic()
+    scanned = await broker.scan(queue, move_if_prefixed(b"a"), delayed=True, republish_headers=REDELIVERED)
+    took_s = time.monotonic() - started_at
     with capsys.disabled():
         print(f"\n{count} of {scanned.seen} messages requeued in {took_s:.1f} s")
     assert scanned.moved == count
@@ -327,8 +324,7 @@ async def test_many(broker: Broker, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.rabbitmq
-async def test_broker_lost_while_sweeping(rabbitmq: RabbitNode) -> None:
-    """A connection that breaks in the middle is an error, and every message is still somewhere."""
+async def test_connection_loss_during_scan_raises_error_and_loses_no_message(rabbitmq: RabbitNode) -> None:
     broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address), name="sweeping test"))
     other = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     await broker.start()
@@ -337,22 +333,22 @@ async def test_broker_lost_while_sweeping(rabbitmq: RabbitNode) -> None:
         queue = unique_name()
         await other.declare([QueueSpec(name=queue, ladder=True)])
         await delay_all(other, queue, [b"a%04d" % number for number in range(1500)], 100)
-        shown = 0
+        seen_count = 0
 
-        def choose(waiting: ScannedMessage) -> QueueMessage | None:
-            nonlocal shown
-            shown += 1
-            if shown == 700:
+        def choose(scanned_message: ScannedMessage) -> QueueMessage | None:
+            nonlocal seen_count
+            seen_count += 1
+            if seen_count == 700:
                 for link in (broker._consume_link, broker._publish_link):  # type: ignore[attr-defined]  # cut its sockets
                     link._nodes.wire._transport.abort()
-            return forwards(lambda _: True)(waiting)
+            return move_if(lambda _: True)(scanned_message)
 
         with pytest.raises(BrokerUnavailable):
             await broker.scan(queue, choose, delayed=True)
         inbox = Inbox(ack=True)
         other.consume(queue, prefetch=500, on_message=inbox)
         while len(set(inbox.bodies)) < 1500:
-            await other.scan(queue, forwards(lambda _: True), delayed=True)
+            await other.scan(queue, move_if(lambda _: True), delayed=True)
             await asyncio.sleep(0.1)
     finally:
         await broker.close()

@@ -1,4 +1,4 @@
-"""What only RabbitMQ has: topology, several nodes, compression, exchanges, and every rung of the delay ladder."""
+"""RabbitMQ-specific broker behaviour: topology, multiple nodes, compression, exchanges and the delay ladder."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def connect(rabbitmq: RabbitNode) -> AsyncIterator[Connect]:
 
 @pytest.fixture
 async def channel(rabbitmq: RabbitNode) -> AsyncIterator[Channel]:
-    """A channel beside ours, for the hand of an operator."""
+    """A separate AMQP channel, for changes that an operator or another program would make."""
     async with aiormq.connect(rabbitmq.address) as connection:
         opened = await connection.channel()
         assert isinstance(opened, Channel)
@@ -66,8 +66,10 @@ def closed_port() -> Iterator[int]:
         yield held.getsockname()[1]
 
 
-async def test_other_type(connect: Connect, channel: Channel) -> None:
-    """A queue of another type is refused with its name, the argument and what to do; the connection stays usable."""
+async def test_declaring_existing_queue_of_other_type_raises_topology_mismatch(
+    connect: Connect, channel: Channel
+) -> None:
+    """The error names the queue and the argument, and the connection stays usable."""
     broker, queue = await connect(), unique_name()
     await channel.queue_declare(queue, durable=True)
     with pytest.raises(TopologyMismatch, match=rf"{queue}.*x-queue-type.*quorum.*cannot be changed"):
@@ -75,15 +77,15 @@ async def test_other_type(connect: Connect, channel: Channel) -> None:
     await unique_queue(broker)
 
 
-async def test_other_rung(connect: Connect) -> None:
-    """A ladder with other times is refused, naming the rung."""
+async def test_declaring_delay_queue_with_different_ttl_raises_topology_mismatch(connect: Connect) -> None:
     queue = await unique_queue(await connect(), ladder=True)
     with pytest.raises(TopologyMismatch, match=rf"{queue}\.delay\.0.*x-message-ttl"):
         await (await connect(ladder_unit_s=0.5)).declare([QueueSpec(name=queue, ladder=True)])
 
 
-async def test_other_exchange(connect: Connect, channel: Channel) -> None:
-    """An exchange of another type is refused, naming it."""
+async def test_declaring_existing_exchange_of_other_type_raises_topology_mismatch(
+    connect: Connect, channel: Channel
+) -> None:
     exchange = unique_name("exchange")
     await channel.exchange_declare(exchange, exchange_type="topic", durable=True)
     broker = await connect(exchange=exchange)
@@ -91,15 +93,13 @@ async def test_other_exchange(connect: Connect, channel: Channel) -> None:
         await broker.declare([QueueSpec(name=unique_name())])
 
 
-async def test_reserved_name(connect: Connect) -> None:
-    """A name that RabbitMQ keeps for itself is refused with its reason."""
+async def test_declaring_reserved_queue_name_raises_topology_mismatch(connect: Connect) -> None:
     with pytest.raises(TopologyMismatch, match="reserved"):
         await (await connect()).declare([QueueSpec(name="amq.ours")])
 
 
 @pytest.mark.parametrize("name", ["größer", "x" * 256])
-async def test_impossible_name(connect: Connect, name: str) -> None:
-    """A name that AMQP cannot say is a mistake of whoever wants it, and nothing else suffers."""
+async def test_invalid_queue_name_is_rejected_without_breaking_connection(connect: Connect, name: str) -> None:
     broker = await connect()
     with pytest.raises(TopologyMismatch, match="invalid queue name"):
         await broker.declare([QueueSpec(name=name)])
@@ -109,30 +109,34 @@ async def test_impossible_name(connect: Connect, name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "odd", [{"correlation_id": "x" * 256}, {"publish_id": "x" * 256}, {"priority": 256}, {"headers": {"a": 2**70}}]
+    "properties",
+    [{"correlation_id": "x" * 256}, {"publish_id": "x" * 256}, {"priority": 256}, {"headers": {"a": 2**70}}],
 )
-async def test_properties_beyond_amqp(connect: Connect, odd: dict[str, object]) -> None:
-    """What AMQP has no room for is refused; the same channel takes the next message."""
+async def test_unencodable_amqp_property_fails_publish_without_breaking_channel(
+    connect: Connect, properties: dict[str, object]
+) -> None:
     broker = await connect()
     queue = await unique_queue(broker)
     with pytest.raises(UnconfirmedPublish, match="cannot encode"):
-        await broker.publish(queue, queue_message(**odd), timeout_s=MAX_WAIT_S)
+        await broker.publish(queue, queue_message(**properties), timeout_s=MAX_WAIT_S)
     await publish_all(broker, queue, ["a"])
 
 
-async def test_declaring_forbidden(connect: Connect, rabbitmq: RabbitNode) -> None:
-    """With rabbitmq-declare false nothing is created: what is missing is named, what is there may be anything."""
-    careful, queue = await connect(declare=False), unique_name()
+async def test_declare_false_reports_missing_queues_and_accepts_existing_ones_of_any_type(
+    connect: Connect, rabbitmq: RabbitNode
+) -> None:
+    non_declaring, queue = await connect(declare=False), unique_name()
     with pytest.raises(TopologyMismatch, match=rf"{queue}.*does not exist.*x-queue-type=quorum"):
-        await careful.declare([QueueSpec(name=queue)])
+        await non_declaring.declare([QueueSpec(name=queue)])
     await (await connect(type="classic")).declare([QueueSpec(name=queue)])
-    assert await careful.declare([QueueSpec(name=queue)]) is False
+    assert await non_declaring.declare([QueueSpec(name=queue)]) is False
     with pytest.raises(TopologyMismatch, match=rf"{queue}\.delay\.0"):
-        await careful.declare([QueueSpec(name=queue, ladder=True)])
+        await non_declaring.declare([QueueSpec(name=queue, ladder=True)])
 
 
-async def test_named_exchange(connect: Connect, channel: Channel) -> None:
-    """A named exchange carries what is published, the queue's name as routing key; the ladder needs it not."""
+async def test_named_exchange_routes_by_queue_name_including_delayed_messages(
+    connect: Connect, channel: Channel
+) -> None:
     exchange = unique_name("exchange")
     broker = await connect(exchange=exchange)
     with pytest.raises(UnconfirmedPublish, match="does not exist"):
@@ -147,8 +151,9 @@ async def test_named_exchange(connect: Connect, channel: Channel) -> None:
     assert inbox.bodies == [b"ours", b"theirs", b"late"]
 
 
-async def test_exchange_deleted(connect: Connect, channel: Channel) -> None:
-    """When the exchange is deleted behind our back publishes fail; once it is declared again they work."""
+async def test_publishes_fail_after_exchange_is_deleted_until_it_is_redeclared(
+    connect: Connect, channel: Channel
+) -> None:
     exchange = unique_name("exchange")
     broker = await connect(exchange=exchange)
     queue = await unique_queue(broker)
@@ -161,49 +166,52 @@ async def test_exchange_deleted(connect: Connect, channel: Channel) -> None:
     await publish_all(broker, queue, ["b"])
 
 
-class Looks:
-    """Counts how often the broker is asked for an exchange; *held* ones are answered when ``let_go`` is set."""
+class ExchangeLookups:
+    """Records exchange lookups. Lookups of the names in ``held`` block until ``release`` is set."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.names: list[str] = []
         self.held: set[str] = set()
-        self.let_go = asyncio.Event()
-        really = Topology.has_exchange
+        self.release = asyncio.Event()
+        original = Topology.has_exchange
 
         async def has_exchange(topology: Topology, name: str) -> bool:
             self.names.append(name)
             if name in self.held:
-                await self.let_go.wait()
-            return await really(topology, name)
+                await self.release.wait()
+            return await original(topology, name)
 
         monkeypatch.setattr(Topology, "has_exchange", has_exchange)
 
 
 async def defer(broker: RabbitMQBroker, queue: str, count: int, delay_s: float = 600) -> set[type]:
-    """Publish *count* messages with a delay at once; return what came of it."""
+    """Publish *count* delayed messages concurrently, and return the types of the outcomes."""
     publishes = (broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S, delay_s=delay_s) for _ in range(count))
     return {type(outcome) for outcome in await asyncio.gather(*publishes, return_exceptions=True)}
 
 
-async def test_many_deferrals_ask_once(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A thousand at once look for their exchange once; for a missing one once more after it was declared."""
-    broker, queue, looks = await connect(), unique_name(), Looks(monkeypatch)
+async def test_concurrent_delayed_publishes_share_one_exchange_lookup(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A missing exchange is looked up once more after it has been declared."""
+    broker, queue, lookups = await connect(), unique_name(), ExchangeLookups(monkeypatch)
     exchange = rung_name(queue, 9)
     assert await defer(broker, queue, 1000) == {UnconfirmedPublish}
-    assert looks.names == [exchange]
+    assert lookups.names == [exchange]
     await broker.declare([QueueSpec(name=queue, ladder=True)])
     for _ in range(2):
         assert await defer(broker, queue, 1000) == {type(None)}
-        assert looks.names == [exchange] * 2
+        assert lookups.names == [exchange] * 2
 
 
-async def test_declared_while_it_is_looked_for(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An answer from before the declaration is not believed."""
+async def test_exchange_lookup_that_predates_declaration_is_ignored(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
     broker, queue = await connect(), unique_name()
-    really, asked, answer = Topology.has_exchange, asyncio.Event(), asyncio.Event()
+    original, asked, answer = Topology.has_exchange, asyncio.Event(), asyncio.Event()
 
     async def has_exchange(topology: Topology, name: str) -> bool:
-        found = await really(topology, name)
+        found = await original(topology, name)
         asked.set()
         await answer.wait()
         return found
@@ -216,24 +224,25 @@ async def test_declared_while_it_is_looked_for(connect: Connect, monkeypatch: py
     assert await deferring == {type(None)}
 
 
-async def test_exchanges_do_not_wait_for_each_other(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While one look-up has no answer the others have theirs; who gives up first takes nobody with him."""
-    broker, looks = await connect(), Looks(monkeypatch)
+async def test_slow_exchange_lookup_does_not_block_other_exchanges(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A publish that times out does not cancel the lookup for other waiters."""
+    broker, lookups = await connect(), ExchangeLookups(monkeypatch)
     queue = await unique_queue(broker, ladder=True)
-    looks.held.add(rung_name(queue, 9))
+    lookups.held.add(rung_name(queue, 9))
     with pytest.raises(BrokerUnavailable):
         await broker.publish(queue, queue_message(), timeout_s=0.1, delay_s=600)
     held = asyncio.create_task(defer(broker, queue, 100))
     rungs = [number for number in range(RUNGS) if number != 9]
     assert await asyncio.gather(*(defer(broker, queue, 10, 2**number) for number in rungs)) == [{type(None)}] * 22
     assert not held.done()
-    looks.let_go.set()
+    lookups.release.set()
     assert await held == {type(None)}
-    assert sorted(looks.names) == sorted(rung_name(queue, number) for number in range(RUNGS))
+    assert sorted(lookups.names) == sorted(rung_name(queue, number) for number in range(RUNGS))
 
 
-async def test_number_of_queues(connect: Connect, rabbitmq: RabbitNode) -> None:
-    """A queue with its ladder is a constant number of queues, however many delays are in use."""
+async def test_number_of_delay_queues_is_independent_of_delays_in_use(connect: Connect, rabbitmq: RabbitNode) -> None:
     broker = await connect()
     queue = await unique_queue(broker, ladder=True)
     await asyncio.gather(
@@ -244,9 +253,10 @@ async def test_number_of_queues(connect: Connect, rabbitmq: RabbitNode) -> None:
 
 
 @pytest.mark.parametrize("units", [1, 2, 3, 0b10101010101010101010101, 0b01010101010101010101010, MAX_DELAY_UNITS])
-async def test_every_rung(connect: Connect, units: int) -> None:
-    """A trip over any set of rungs, all of them included, ends in the queue, and not before its time."""
-    unit_s = 2.0**-23  # the longest trip takes one second; a power of two, so that whole units stay whole
+async def test_delayed_message_arrives_no_earlier_than_due_for_any_delay_queue_combination(
+    connect: Connect, units: int
+) -> None:
+    unit_s = 2.0**-23  # the longest delay takes one second; a power of two avoids rounding errors
     broker = await connect(ladder_unit_s=unit_s)
     queue = await unique_queue(broker, ladder=True)
     inbox = Inbox(ack=True)
@@ -258,8 +268,8 @@ async def test_every_rung(connect: Connect, units: int) -> None:
     assert asyncio.get_running_loop().time() - started >= units * unit_s - 0.1
 
 
-async def test_single_rungs(connect: Connect, channel: Channel) -> None:
-    """A delay of 2^n s enters the ladder at rung n, and one beyond its end at the longest."""
+async def test_delay_of_two_to_the_n_seconds_enters_nth_delay_queue(connect: Connect, channel: Channel) -> None:
+    """A delay beyond the maximum enters the longest delay queue."""
     broker = await connect()
     queue = await unique_queue(broker, ladder=True)
     for number in range(6, RUNGS):
@@ -272,8 +282,7 @@ async def test_single_rungs(connect: Connect, channel: Channel) -> None:
     assert counts == [1] * (RUNGS - 7) + [2]
 
 
-async def test_one_ladder_per_queue(connect: Connect) -> None:
-    """Two queues with ladders, one named like the end of the other, do not get each other's messages."""
+async def test_delayed_messages_do_not_cross_between_similarly_named_queues(connect: Connect) -> None:
     broker = await connect(ladder_unit_s=0.01)
     short = unique_name()
     long = f"0.1.{short}"
@@ -286,8 +295,9 @@ async def test_one_ladder_per_queue(connect: Connect) -> None:
     assert {message.queue: message.body.decode() for message in inbox.messages} == {short: short, long: long}
 
 
-async def test_gzip(connect: Connect, channel: Channel) -> None:
-    """With rabbitmq-encoding gzip the body travels compressed and comes out as it went in, large ones included."""
+async def test_gzip_encoding_compresses_bodies_and_consumers_decompress_them(
+    connect: Connect, channel: Channel
+) -> None:
     broker = await connect(encoding="gzip")
     queue = await unique_queue(broker)
     bodies = [b'{"a":1}' * 10, b"0123456789abcdef" * 200_000]
@@ -302,8 +312,9 @@ async def test_gzip(connect: Connect, channel: Channel) -> None:
     assert inbox.bodies == bodies
 
 
-async def test_broken_gzip(connect: Connect, channel: Channel) -> None:
-    """What claims to be gzip and is not, is cut off, or would grow without bound is handed on as it came."""
+async def test_invalid_truncated_or_oversized_gzip_body_is_passed_through_unchanged(
+    connect: Connect, channel: Channel
+) -> None:
     broker = await connect(max_size_bytes=10_000)
     queue = await unique_queue(broker)
     bodies = [b"{}", gzip.compress(b"abc")[:-3], gzip.compress(b"\0" * 1_000_000)]
@@ -316,21 +327,21 @@ async def test_broken_gzip(connect: Connect, channel: Channel) -> None:
     assert inbox.bodies == bodies
 
 
-async def test_foreign_message(connect: Connect, channel: Channel) -> None:
-    """A message without any properties is handed on, everything empty."""
+async def test_foreign_message_gets_default_properties_and_only_simple_headers(
+    connect: Connect, channel: Channel
+) -> None:
     broker = await connect()
     queue = await unique_queue(broker)
     headers = {"table": {"a": 1}, "none": None, "text": "x", "x-death": [{"count": 1}]}
     await channel.basic_publish(b"\xff", routing_key=queue, properties=Basic.Properties(headers=headers))
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=10, on_message=inbox)
-    (got,) = await inbox.wait(1)
-    assert (got.body, got.type, got.correlation_id, got.priority) == (b"\xff", "", "", 0)
-    assert dict(got.headers) == {"text": "x"}
+    (message,) = await inbox.wait(1)
+    assert (message.body, message.type, message.correlation_id, message.priority) == (b"\xff", "", "", 0)
+    assert dict(message.headers) == {"text": "x"}
 
 
-async def test_refused_by_a_full_queue(connect: Connect, channel: Channel) -> None:
-    """A message that the broker refuses (``basic.nack``) is not taken for stored."""
+async def test_publish_nacked_by_full_queue_raises_unconfirmed_publish(connect: Connect, channel: Channel) -> None:
     broker, queue = await connect(), unique_name()
     await channel.queue_declare(queue, arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
     await publish_all(broker, queue, ["a"])
@@ -344,16 +355,16 @@ async def test_refused_by_a_full_queue(connect: Connect, channel: Channel) -> No
     assert inbox.bodies == [b"a", b"c"]
 
 
-async def test_several_nodes(connect: Connect, rabbitmq: RabbitNode, closed_port: int) -> None:
-    """Nodes that do not answer are passed over."""
-    alive = f"127.0.0.1:{rabbitmq.port}"
-    nodes = [f"amqp://guest:guest@{host}/" for host in (f"127.0.0.1:{closed_port}", f"127.0.0.2:{closed_port}", alive)]
+async def test_connect_skips_unreachable_nodes(connect: Connect, rabbitmq: RabbitNode, closed_port: int) -> None:
+    reachable = f"127.0.0.1:{rabbitmq.port}"
+    nodes = [
+        f"amqp://guest:guest@{host}/" for host in (f"127.0.0.1:{closed_port}", f"127.0.0.2:{closed_port}", reachable)
+    ]
     broker = await connect(",".join(nodes))
     await publish_all(broker, await unique_queue(broker), ["a"])
 
 
-async def test_missing_vhost(rabbitmq: RabbitNode) -> None:
-    """A vhost that does not exist is named."""
+async def test_connect_error_names_missing_vhost(rabbitmq: RabbitNode) -> None:
     broker = RabbitMQBroker(
         BrokerOptions(addresses=parse_addresses(f"amqp://guest:guest@127.0.0.1:{rabbitmq.port}/nowhere"))
     )
@@ -362,8 +373,7 @@ async def test_missing_vhost(rabbitmq: RabbitNode) -> None:
     await broker.close()
 
 
-async def test_nobody_answers(closed_port: int) -> None:
-    """No broker is BrokerUnavailable, without the password; a later start may succeed."""
+async def test_unreachable_broker_error_names_port_but_not_password(closed_port: int) -> None:
     address = parse_addresses(f"amqp://guest:s3cret@127.0.0.1:{closed_port}/")
     broker = RabbitMQBroker(BrokerOptions(addresses=address))
     for _ in range(2):
@@ -374,8 +384,7 @@ async def test_nobody_answers(closed_port: int) -> None:
     await broker.close()
 
 
-async def test_silent_server() -> None:
-    """A server that accepts and says nothing is BrokerUnavailable within the connect timeout."""
+async def test_connect_times_out_when_server_never_responds() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = RabbitMQAddress(nodes=(silent.getsockname(),), tls=False, user="guest", password="guest")
         broker = RabbitMQBroker(BrokerOptions(addresses=address, connect_timeout_s=0.2))
@@ -387,7 +396,7 @@ async def test_silent_server() -> None:
 
 @contextlib.asynccontextmanager
 async def _tls_in_front_of(node: RabbitNode, context: ssl.SSLContext) -> AsyncIterator[int]:
-    """Give the port of a TLS listener that passes everything on to the node."""
+    """Run a TLS-terminating proxy in front of *node*, and yield its port."""
 
     async def pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError):
@@ -405,8 +414,9 @@ async def _tls_in_front_of(node: RabbitNode, context: ssl.SSLContext) -> AsyncIt
         yield server.sockets[0].getsockname()[1]
 
 
-async def test_tls(rabbitmq: RabbitNode, tmp_path: Path) -> None:
-    """amqps checks the certificate against the system's CAs or cafile, unless rabbitmq-verify is false."""
+async def test_amqps_verifies_broker_certificate_unless_verification_is_disabled(
+    rabbitmq: RabbitNode, tmp_path: Path
+) -> None:
     authority = trustme.CA()
     authority.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
@@ -428,17 +438,17 @@ async def test_tls(rabbitmq: RabbitNode, tmp_path: Path) -> None:
             await publish(address)
 
 
-async def test_wrong_password(connect: Connect, rabbitmq: RabbitNode) -> None:
-    """A refused login is BrokerUnavailable and says so, without the password."""
+async def test_rejected_login_raises_broker_unavailable_without_revealing_password(
+    connect: Connect, rabbitmq: RabbitNode
+) -> None:
     with pytest.raises(BrokerUnavailable, match=r"(?i)login|refused") as refused:
         await connect(f"amqp://guest:s3cret@127.0.0.1:{rabbitmq.port}/")
     assert "s3cret" not in str(refused.value)
 
 
-async def test_consumer_survives_its_queue(
+async def test_consumer_resumes_when_its_queue_is_created_or_recreated(
     connect: Connect, channel: Channel, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A consumer may be there before its queue, and goes on when the queue is deleted and made anew."""
     broker, queue = await connect(), unique_name()
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=1, on_message=inbox)
@@ -448,13 +458,14 @@ async def test_consumer_survives_its_queue(
         await inbox.wait(count)
         caplog.clear()
         await channel.queue_delete(queue)
-        while "cancelled by the broker" not in caplog.text:  # a queue made anew sooner is taken for the old one
+        while (
+            "cancelled by the broker" not in caplog.text
+        ):  # a queue that is recreated sooner would be mistaken for the old one
             await asyncio.sleep(0.01)
     assert inbox.bodies == [b"1", b"2"]
 
 
-async def test_consumer_with_a_bug(connect: Connect) -> None:
-    """An error in on_message is reported to the loop, leaves its message unsettled and stops nothing."""
+async def test_exception_in_message_callback_is_reported_and_consumer_continues(connect: Connect) -> None:
     broker = await connect()
     queue = await unique_queue(broker)
     reported: list[object] = []
@@ -473,20 +484,21 @@ async def test_consumer_with_a_bug(connect: Connect) -> None:
     assert [type(error) for error in reported] == [KeyError]
 
 
-async def test_consumption_survives_surprises(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An error that nobody foresaw is reported, and consuming goes on."""
+async def test_unexpected_error_in_basic_consume_is_reported_and_retried(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
     broker = await connect()
     queue = await unique_queue(broker)
     reported: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
-    consume, surprises = Channel.basic_consume, [KeyError("one"), KeyError("two")]
+    consume, errors = Channel.basic_consume, [KeyError("one"), KeyError("two")]
 
-    async def surprising(self: Channel, *args: object, **kwargs: object) -> object:
-        if surprises:
-            raise surprises.pop()
+    async def failing(self: Channel, *args: object, **kwargs: object) -> object:
+        if errors:
+            raise errors.pop()
         return await consume(self, *args, **kwargs)  # type: ignore[arg-type]  # passed on
 
-    monkeypatch.setattr(Channel, "basic_consume", surprising)
+    monkeypatch.setattr(Channel, "basic_consume", failing)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=10, on_message=inbox)
     await publish_all(broker, queue, ["a"])
@@ -494,18 +506,20 @@ async def test_consumption_survives_surprises(connect: Connect, monkeypatch: pyt
     assert [type(error) for error in reported] == [KeyError, KeyError]
 
 
-async def test_settling_survives_surprises(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When an ack cannot be sent, its channel is given up: what it held comes again instead of never."""
+async def test_message_is_redelivered_when_sending_its_ack_fails(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The channel is closed, so that the broker requeues its unacknowledged messages."""
     broker = await connect()
     queue = await unique_queue(broker)
-    surprises = [OSError("surprise")]
+    errors = [OSError("surprise")]
 
-    def surprising(channel: int, delivery_tag: int, *, multiple: bool) -> bytes:
-        if surprises:
-            raise surprises.pop()
+    def failing(channel: int, delivery_tag: int, *, multiple: bool) -> bytes:
+        if errors:
+            raise errors.pop()
         return ack_frame(channel, delivery_tag, multiple=multiple)
 
-    monkeypatch.setattr(consume, "ack_frame", surprising)
+    monkeypatch.setattr(consume, "ack_frame", failing)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=10, on_message=inbox)
     await publish_all(broker, queue, ["a"])
@@ -514,8 +528,7 @@ async def test_settling_survives_surprises(connect: Connect, monkeypatch: pytest
     assert (first.is_stale, second.is_stale) == (True, False)
 
 
-async def test_window(connect: Connect) -> None:
-    """With a window of one, publishes wait their turn and all get through, those beyond 1 MB as well."""
+async def test_small_and_large_publishes_all_complete_with_confirm_window_of_one(connect: Connect) -> None:
     broker = await connect(throttle=1)
     queue = await unique_queue(broker)
     sizes = [10, 1_500_000] * 10
@@ -526,8 +539,7 @@ async def test_window(connect: Connect) -> None:
     assert sorted(len(body) for body in inbox.bodies) == sorted(sizes)
 
 
-async def test_nothing_left_behind(rabbitmq: RabbitNode) -> None:
-    """After close no task of ours runs any more, whatever was going on."""
+async def test_close_leaves_no_background_tasks(rabbitmq: RabbitNode) -> None:
     before = asyncio.all_tasks()
     broker = RabbitMQBroker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     await broker.start()
@@ -541,41 +553,41 @@ async def test_nothing_left_behind(rabbitmq: RabbitNode) -> None:
     assert asyncio.all_tasks() - before == set()
 
 
-async def heard(notices: list[bytes], wanted: list[bytes]) -> None:
-    """Wait until exactly these hints came."""
+async def wait_for_broadcasts(broadcasts: list[bytes], expected: list[bytes]) -> None:
+    """Wait until exactly the *expected* broadcasts have arrived."""
     async with asyncio.timeout(MAX_WAIT_S):
-        while notices != wanted:
+        while broadcasts != expected:
             await asyncio.sleep(0.02)
 
 
-async def test_hints(connect: Connect, channel: Channel) -> None:
-    """A hint comes to everybody who listens, the teller included; the first one is empty."""
+async def test_broadcast_reaches_all_subscribers_including_sender(connect: Connect, channel: Channel) -> None:
+    """Each subscription starts with an empty broadcast."""
     brokers = [await connect(), await connect()]
-    exchange, notices = unique_name("exchange"), [list[bytes](), list[bytes]()]
-    listenings = [broker.subscribe(exchange, each.append) for broker, each in zip(brokers, notices, strict=True)]
-    for each in notices:
-        await heard(each, [b""])
+    exchange, broadcasts = unique_name("exchange"), [list[bytes](), list[bytes]()]
+    subscriptions = [broker.subscribe(exchange, each.append) for broker, each in zip(brokers, broadcasts, strict=True)]
+    for each in broadcasts:
+        await wait_for_broadcasts(each, [b""])
     await brokers[0].broadcast(exchange, b"changed", timeout_s=MAX_WAIT_S)
-    for each in notices:
-        await heard(each, [b"", b"changed"])
-    await listenings[1].stop()
-    with contextlib.suppress(BrokerUnavailable):  # nacked if it meets the stopped listener's queue being deleted
+    for each in broadcasts:
+        await wait_for_broadcasts(each, [b"", b"changed"])
+    await subscriptions[1].stop()
+    with contextlib.suppress(BrokerUnavailable):  # nacked if the stopped subscriber's queue is being deleted
         await brokers[1].broadcast(exchange, b"again", timeout_s=MAX_WAIT_S)
-    await heard(notices[0], [b"", b"changed", b"again"])
-    assert notices[1] == [b"", b"changed"]
+    await wait_for_broadcasts(broadcasts[0], [b"", b"changed", b"again"])
+    assert broadcasts[1] == [b"", b"changed"]
 
 
-async def test_listening_goes_on(connect: Connect, rabbitmq: RabbitNode) -> None:
-    """When the connection was lost, listening begins anew, and the listener hears that it may have missed something."""
+async def test_broadcast_subscription_resumes_after_reconnect(connect: Connect, rabbitmq: RabbitNode) -> None:
+    """An empty broadcast tells the subscriber that it may have missed some."""
     name = unique_name("listener")
-    broker, teller = await connect(name=name), await connect()
-    exchange, notices = unique_name("exchange"), list[bytes]()
-    broker.subscribe(exchange, notices.append)
-    await heard(notices, [b""])
+    broker, sender = await connect(name=name), await connect()
+    exchange, broadcasts = unique_name("exchange"), list[bytes]()
+    broker.subscribe(exchange, broadcasts.append)
+    await wait_for_broadcasts(broadcasts, [b""])
     await asyncio.to_thread(close_connections, rabbitmq, name)
-    await heard(notices, [b"", b""])
-    await teller.broadcast(exchange, b"changed", timeout_s=MAX_WAIT_S)
-    await heard(notices, [b"", b"", b"changed"])
+    await wait_for_broadcasts(broadcasts, [b"", b""])
+    await sender.broadcast(exchange, b"changed", timeout_s=MAX_WAIT_S)
+    await wait_for_broadcasts(broadcasts, [b"", b"", b"changed"])
 
 
 def close_connections(node: RabbitNode, name: str) -> None:
@@ -586,49 +598,46 @@ def close_connections(node: RabbitNode, name: str) -> None:
             node.ctl("close_connection", pid, "maintenance")
 
 
-async def test_a_listener_that_fails(connect: Connect) -> None:
-    """A bug in the listener does not end the listening."""
-    broker, exchange, notices = await connect(), unique_name("exchange"), list[bytes]()
+async def test_exception_in_broadcast_callback_does_not_end_subscription(connect: Connect) -> None:
+    broker, exchange, broadcasts = await connect(), unique_name("exchange"), list[bytes]()
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
 
     def fail(body: bytes) -> None:
-        notices.append(body)
+        broadcasts.append(body)
         raise ValueError("a bug")
 
     broker.subscribe(exchange, fail)
-    await heard(notices, [b""])
+    await wait_for_broadcasts(broadcasts, [b""])
     await broker.broadcast(exchange, b"changed", timeout_s=MAX_WAIT_S)
-    await heard(notices, [b"", b"changed"])
+    await wait_for_broadcasts(broadcasts, [b"", b"changed"])
 
 
-async def test_listening_to_a_forbidden_exchange(
+async def test_unusable_broadcast_exchange_is_logged_and_does_not_affect_publishing(
     connect: Connect, channel: Channel, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """An exchange of another type or one that may not be made is told once, and harms nothing else."""
+    """The exchange either has the wrong type, or is missing and may not be declared."""
     exchange, missing = unique_name("exchange"), unique_name("exchange")
     await channel.exchange_declare(exchange, exchange_type="topic", durable=True)
-    broker, careful = await connect(), await connect(declare=False)
+    broker, non_declaring = await connect(), await connect(declare=False)
     broker.subscribe(exchange, lambda _: None)
-    careful.subscribe(missing, lambda _: None)
-    for teller, name in ((broker, exchange), (careful, missing)):
+    non_declaring.subscribe(missing, lambda _: None)
+    for sender, name in ((broker, exchange), (non_declaring, missing)):
         with pytest.raises(BrokerUnavailable, match=name):
-            await teller.broadcast(name, b"changed", timeout_s=MAX_WAIT_S)
+            await sender.broadcast(name, b"changed", timeout_s=MAX_WAIT_S)
     async with asyncio.timeout(MAX_WAIT_S):
         while len([line for line in caplog.messages if "cannot listen" in line]) < 2:
             await asyncio.sleep(0.02)
     await publish_all(broker, await unique_queue(broker), ["a"])
 
 
-async def test_no_broker_to_tell(connect: Connect) -> None:
-    """Without a connection a hint fails at once."""
+async def test_broadcast_on_closed_broker_raises_broker_unavailable(connect: Connect) -> None:
     broker = await connect()
     await broker.close()
     with pytest.raises(BrokerUnavailable):
         await broker.broadcast("exchange", b"changed", timeout_s=MAX_WAIT_S)
 
 
-async def test_publishes_that_give_up_leave_their_place(connect) -> None:
-    """Cancelled while they wait for room, or in the moment they get it: all others go on."""
+async def test_cancelled_publishes_release_their_confirm_window_slots(connect) -> None:
     broker = await connect(throttle=1)
     queue = await unique_queue(broker)
 
@@ -638,6 +647,6 @@ async def test_publishes_that_give_up_leave_their_place(connect) -> None:
             follower.cancel()
 
     tasks = [asyncio.create_task(publish(number)) for number in range(200)]
-    ended = await asyncio.gather(*tasks, return_exceptions=True)
-    assert {type(each) for each in ended} == {type(None), asyncio.CancelledError}
+    outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+    assert {type(each) for each in outcomes} == {type(None), asyncio.CancelledError}
     await publish_all(broker, queue, list("abcdefgh"))

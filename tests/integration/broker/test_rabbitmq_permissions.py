@@ -27,7 +27,7 @@ async def broker(rabbitmq):
     await broker.close()
 
 
-async def test_restricted_user_receives_broadcasts_quietly(broker, caplog):
+async def test_restricted_user_receives_broadcasts_without_warnings(broker, caplog):
     received = []
     broker.subscribe("mail.cluster", received.append)
     await until(lambda: received)
@@ -36,7 +36,7 @@ async def test_restricted_user_receives_broadcasts_quietly(broker, caplog):
     assert caplog.messages == []
 
 
-async def test_other_product_is_warned_about(broker, caplog, monkeypatch):
+async def test_declare_warns_when_server_is_not_rabbitmq(broker, caplog, monkeypatch):
     outbox = [QueueSpec(name="mail.outbox", ladder=True)]
     await broker.declare(outbox)
     assert caplog.messages == []

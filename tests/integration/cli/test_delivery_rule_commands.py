@@ -1,4 +1,4 @@
-"""The verbs about delivery: what they print, what they change, how they end."""
+"""The CLI commands for delivery rules, suppressions and DKIM keys: their output, effects and exit statuses."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Mtaq = Callable[..., tuple[int, str, str]]
 
 @pytest.fixture
 def mtaq(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Mtaq:
-    """Runs one command line; returns exit status, standard output and standard error."""
+    """Runs a command line, and returns its exit status, stdout and stderr."""
     settings = {
         "data-directory": str(tmp_path / "data"),
         "run-directory": str(tmp_path / "run"),
@@ -50,21 +50,20 @@ def mtaq(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Mtaq:
     return run
 
 
-def asked(mtaq: Mtaq, *arguments: str) -> object:
-    """What a verb prints as JSON."""
+def run_json(mtaq: Mtaq, *arguments: str) -> object:
+    """Run a command with ``--json`` and return the parsed output."""
     status, out, err = mtaq(*arguments, "--json")
     assert (status, err) == (exits.OK, "")
     return json.loads(out)
 
 
-def listed(mtaq: Mtaq, command: str) -> list[dict[str, object]]:
-    """The entries of a verb."""
-    rows = asked(mtaq, command, "list")
+def list_rules(mtaq: Mtaq, command: str) -> list[dict[str, object]]:
+    rows = run_json(mtaq, command, "list")
     assert isinstance(rows, list)
     return rows
 
 
-ADDED = {
+ADD_ARGUMENTS = {
     "throttle": ["--domain", "Example.com", "--messages", "30/h", "--connections", "0", "--together", "both"],
     "pause": ["--site", "*.example.net", "--tag", "spring", "--sender-domain", "<>"],
     "force-error": ["*@example.com", "--code", "450"],
@@ -76,7 +75,7 @@ ADDED = {
     "dns-override": ["*.example.com", "mx.example.net:2525", "[2001:db8::1]:25"],
     "tls": ["dane-only", "--site", "*.Example.net"],
 }
-SAID = {
+EXPECTED_JSON = {
     "throttle": {"limits": {"messages-per-minute": 0.5, "connections": 0}, "one-for-sources": True},
     "pause": {"tag": "spring", "sender-domain": ""},
     "force-error": {"pattern": "example.com", "code": 450, "status": "4.0.0"},
@@ -90,32 +89,31 @@ SAID = {
 }
 
 
-def holds(whole: object, part: object) -> bool:
-    """Does *whole* say all that *part* says?"""
+def contains_subset(whole: object, part: object) -> bool:
+    """Return whether *whole* contains everything in *part*, recursively."""
     if isinstance(part, dict) and isinstance(whole, dict):
-        return all(name in whole and holds(whole[name], value) for name, value in part.items())
+        return all(name in whole and contains_subset(whole[name], value) for name, value in part.items())
     return whole == part
 
 
-@pytest.mark.parametrize("command", ADDED)
-def test_the_life_of_an_entry(mtaq, command):
-    """It is added, listed, shown, replaced by the same again, and removed; what is not there is told."""
-    entry = asked(mtaq, command, "add", *ADDED[command], "--reason", "because", "--expires", "2h")
-    assert holds(entry, SAID[command] | {"reason": "because", "automatic": False})
-    assert listed(mtaq, command) == [entry] == [asked(mtaq, command, "show", entry["id"])]
-    status, out, _ = mtaq(command, "add", *ADDED[command])
-    assert (status, out) == (exits.OK, f"replaced {out.split(' ', 1)[1].rsplit(' ', 1)[0]} {entry['id']}\n")
-    (replaced,) = listed(mtaq, command)
+@pytest.mark.parametrize("command", ADD_ARGUMENTS)
+def test_each_rule_type_can_be_added_listed_shown_replaced_and_removed(mtaq, command):
+    rule = run_json(mtaq, command, "add", *ADD_ARGUMENTS[command], "--reason", "because", "--expires", "2h")
+    assert contains_subset(rule, EXPECTED_JSON[command] | {"reason": "because", "automatic": False})
+    assert list_rules(mtaq, command) == [rule] == [run_json(mtaq, command, "show", rule["id"])]
+    status, out, _ = mtaq(command, "add", *ADD_ARGUMENTS[command])
+    assert (status, out) == (exits.OK, f"replaced {out.split(' ', 1)[1].rsplit(' ', 1)[0]} {rule['id']}\n")
+    (replaced,) = list_rules(mtaq, command)
     assert (replaced["expires"], replaced["reason"]) == (None, "")
-    for ending in ("list", "show"):
-        status, out, err = mtaq(command, ending, *([entry["id"]] if ending == "show" else []))
+    for subcommand in ("list", "show"):
+        status, out, err = mtaq(command, subcommand, *([rule["id"]] if subcommand == "show" else []))
         assert (status, err) == (exits.OK, "")
-        assert entry["id"] in out
-    status, out, err = mtaq(command, "remove", entry["id"], "none")
-    assert (status, out) == (exits.FAILURE, f"removed {entry['id']}\n")
+        assert rule["id"] in out
+    status, out, err = mtaq(command, "remove", rule["id"], "none")
+    assert (status, out) == (exits.FAILURE, f"removed {rule['id']}\n")
     assert err.startswith("mtaq: there is no ")
-    assert mtaq(command, "show", entry["id"])[0] == exits.FAILURE
-    assert listed(mtaq, command) == []
+    assert mtaq(command, "show", rule["id"])[0] == exits.FAILURE
+    assert list_rules(mtaq, command) == []
     assert mtaq(command, "list")[1].strip()
 
 
@@ -158,22 +156,19 @@ def test_the_life_of_an_entry(mtaq, command):
     ],
     ids=" ".join,
 )
-def test_mistakes(mtaq, arguments):
-    """What cannot be meant is wrong usage, and says why."""
+def test_invalid_rule_arguments_exit_with_usage_error(mtaq, arguments):
     status, out, err = mtaq(*arguments)
     assert (status, out) == (exits.USAGE, "")
     assert err.strip()
 
 
-def test_ends():
-    """An end is a duration or a time of day in UTC."""
+def test_expiry_can_be_a_duration_or_a_utc_timestamp():
     later = (datetime.now(UTC) + timedelta(days=2)).replace(microsecond=0)
     assert timedelta(hours=1) < parse_future_time("2h") - datetime.now(UTC) < timedelta(hours=3)
     assert parse_future_time(f"{later:%Y-%m-%d %H:%M:%S}") == later
 
 
-def test_there_is_an_end(mtaq, monkeypatch):
-    """Too many entries are told as such."""
+def test_adding_rule_beyond_limit_fails_with_clear_error(mtaq, monkeypatch):
     monkeypatch.setattr(store, "MAX_RULES", 1)
     assert mtaq("pause", "add", "--tag", "a")[0] == exits.OK
     status, _, err = mtaq("pause", "add", "--tag", "b")
@@ -183,68 +178,62 @@ def test_there_is_an_end(mtaq, monkeypatch):
     )
 
 
-def test_resuming(mtaq):
-    """Pauses end by their ids, by what was paused, or all at once."""
-    one = asked(mtaq, "pause", "add", "--domain", "example.com")["id"]
-    other = asked(mtaq, "pause", "add", "--domain", "example.com", "--tag", "spring")["id"]
-    everything = asked(mtaq, "pause", "add", "--all")["id"]
-    assert asked(mtaq, "resume", "--domain", "example.com") == {"removed": [one], "missing": []}
+def test_resume_removes_pauses_by_id_by_condition_or_all(mtaq):
+    one = run_json(mtaq, "pause", "add", "--domain", "example.com")["id"]
+    other = run_json(mtaq, "pause", "add", "--domain", "example.com", "--tag", "spring")["id"]
+    everything = run_json(mtaq, "pause", "add", "--all")["id"]
+    assert run_json(mtaq, "resume", "--domain", "example.com") == {"removed": [one], "missing": []}
     status, out, err = mtaq("resume", "--domain", "example.com")
     assert (status, out, err) == (exits.FAILURE, "", "mtaq: no pause matches these conditions\n")
-    assert asked(mtaq, "resume", other) == {"removed": [other], "missing": []}
-    assert asked(mtaq, "resume", "--all") == {"removed": [everything], "missing": []}
+    assert run_json(mtaq, "resume", other) == {"removed": [other], "missing": []}
+    assert run_json(mtaq, "resume", "--all") == {"removed": [everything], "missing": []}
 
 
-def test_limits_in_force(mtaq):
-    """The test names for each limit the throttle that set it."""
-    wide = asked(mtaq, "throttle", "add", "--messages", "100", "--connections", "5")["id"]
-    narrow = asked(mtaq, "throttle", "add", "--pool", "bulk", "--site", "*.example.net", "--messages", "10")["id"]
-    where = ["--pool", "bulk", "--domain", "example.com", "--site", "mx.example.net"]
-    assert asked(mtaq, "throttle", "test", *where) == [
+def test_throttle_test_shows_which_rule_sets_each_limit(mtaq):
+    wide = run_json(mtaq, "throttle", "add", "--messages", "100", "--connections", "5")["id"]
+    narrow = run_json(mtaq, "throttle", "add", "--pool", "bulk", "--site", "*.example.net", "--messages", "10")["id"]
+    path_options = ["--pool", "bulk", "--domain", "example.com", "--site", "mx.example.net"]
+    assert run_json(mtaq, "throttle", "test", *path_options) == [
         {"limit": "messages per minute", "amount": "10", "throttle": narrow},
         {"limit": "connections", "amount": "5", "throttle": wide},
     ]
 
 
-def test_the_level_in_force(mtaq):
-    """The test names the most specific entry; without one the exit status is 1."""
+def test_tls_test_shows_most_specific_rule_or_exits_1(mtaq):
     assert mtaq("tls", "test", "--domain", "example.com")[:2] == (
         exits.FAILURE,
         "no TLS rule matches; delivery-security applies\n",
     )
-    wide = asked(mtaq, "tls", "add", "required")["id"]
-    narrow = asked(mtaq, "tls", "add", "optional", "--site", "*.example.net")["id"]
-    assert asked(mtaq, "tls", "test", "--domain", "example.com") == [{"id": wide, "level": "required"}]
-    where = ["--domain", "example.com", "--site", "mx.example.net"]
-    assert asked(mtaq, "tls", "test", *where) == [{"id": narrow, "level": "optional"}]
+    wide = run_json(mtaq, "tls", "add", "required")["id"]
+    narrow = run_json(mtaq, "tls", "add", "optional", "--site", "*.example.net")["id"]
+    assert run_json(mtaq, "tls", "test", "--domain", "example.com") == [{"id": wide, "level": "required"}]
+    path_options = ["--domain", "example.com", "--site", "mx.example.net"]
+    assert run_json(mtaq, "tls", "test", *path_options) == [{"id": narrow, "level": "optional"}]
 
 
-def test_what_rules_make_of_a_message(mtaq):
-    """The test prints the message as it would be delivered; without a rule the exit status is 1."""
+def test_rewrite_test_prints_rewritten_message_or_exits_1(mtaq):
     assert mtaq("rewrite", "add", "--recipient", "*@a.example", "--new-recipient", r"\1@b.example")[0] == exits.OK
-    assert asked(mtaq, "rewrite", "test", "ann@a.example")["recipient"] == "ann@b.example"
+    assert run_json(mtaq, "rewrite", "test", "ann@a.example")["recipient"] == "ann@b.example"
     assert "ann@b.example" in mtaq("rewrite", "test", "ann@a.example")[1]
     assert mtaq("rewrite", "test", "ann@c.example")[:2] == (exits.FAILURE, "no rule applies\n")
 
 
 @pytest.mark.parametrize("command", ["flood", "response"])
-def test_patterns_of_replies(mtaq, command):
-    """The test prints the patterns that a reply matches; without any the exit status is 1."""
+def test_flood_and_response_test_print_matching_patterns_or_exit_1(mtaq, command):
     effect = ["--pause", "5m"] if command == "flood" else ["--action", "fail"]
-    entry = asked(mtaq, command, "add", "--code", "4xx", "--text", "too many", *effect)
-    assert asked(mtaq, command, "test", "--code", "421", "Too many connections") == [entry]
+    rule = run_json(mtaq, command, "add", "--code", "4xx", "--text", "too many", *effect)
+    assert run_json(mtaq, command, "test", "--code", "421", "Too many connections") == [rule]
     assert mtaq(command, "test", "--code", "521", "Too many connections")[0] == exits.FAILURE
 
 
-def test_suppressions(mtaq):
-    """Recipients are suppressed and told, and get mail again."""
+def test_suppressions_can_be_added_shown_listed_and_removed(mtaq):
     status, out, _ = mtaq("suppress", "add", "Ann@example.com", "*@example.org", "--tag", "spring", "--reason", "asked")
     assert (status, out) == (exits.OK, "suppressed ann@example.com\nsuppressed example.org\n")
-    (found,) = asked(mtaq, "suppress", "show", "ANN@example.com")
+    (found,) = run_json(mtaq, "suppress", "show", "ANN@example.com")
     assert (found["pattern"], found["tag"], found["reason"]) == ("ann@example.com", "spring", "asked")
     status, out, _ = mtaq("suppress", "show", "bob@example.com")
     assert (status, out) == (exits.FAILURE, "bob@example.com is not suppressed\n")
-    assert [row["pattern"] for row in asked(mtaq, "suppress", "list", "--limit", "1")] == ["ann@example.com"]
+    assert [row["pattern"] for row in run_json(mtaq, "suppress", "list", "--limit", "1")] == ["ann@example.com"]
     assert mtaq("suppress", "remove", "ann@example.com")[0] == exits.FAILURE
     assert mtaq("suppress", "remove", "ann@example.com", "--tag", "spring")[:2] == (
         exits.OK,
@@ -252,7 +241,7 @@ def test_suppressions(mtaq):
     )
 
 
-FILE = """\
+SUPPRESSIONS_CSV = """\
 \ufeffpattern,reason,expires,sender-domain,tag
 # from the old system
 
@@ -266,9 +255,8 @@ d@example.com,x,yesterday
 """
 
 
-def test_importing_and_exporting(mtaq, tmp_path):
-    """A file is taken line by line, wrong lines are told, and what is exported is what was imported."""
-    (tmp_path / "list.csv").write_text(FILE, "utf-8")
+def test_suppression_import_reports_invalid_lines_and_round_trips_with_export(mtaq, tmp_path):
+    (tmp_path / "list.csv").write_text(SUPPRESSIONS_CSV, "utf-8")
     status, out, err = mtaq("suppress", "import", str(tmp_path / "list.csv"), "--reason", "imported")
     assert (status, out) == (exits.DATA, "imported 3, 4 lines were invalid\n")
     assert [line.split(":")[1] for line in err.splitlines()] == ["7", "8", "9", "10"]
@@ -288,20 +276,19 @@ def test_importing_and_exporting(mtaq, tmp_path):
         assert mtaq("suppress", "remove", pattern, *conditions)[0] == exits.OK
     assert mtaq("suppress", "export", "--json")[1] == ""
     (tmp_path / "again.csv").write_text(exported, "utf-8")
-    assert asked(mtaq, "suppress", "import", str(tmp_path / "again.csv")) == {"imported": 3, "wrong": 0}
+    assert run_json(mtaq, "suppress", "import", str(tmp_path / "again.csv")) == {"imported": 3, "wrong": 0}
     assert mtaq("suppress", "export")[1] == exported
 
 
-def test_exporting_odd_addresses(mtaq, tmp_path):
-    """What needs quotes in SMTP has them in the file, and comes back the same."""
-    odd = r'"a \"b\" \\ c,d"@example.com'
-    assert mtaq("suppress", "add", odd)[0] == exits.OK
+def test_suppression_with_quoted_local_part_survives_export_and_import(mtaq, tmp_path):
+    quoted = r'"a \"b\" \\ c,d"@example.com'
+    assert mtaq("suppress", "add", quoted)[0] == exits.OK
     exported = mtaq("suppress", "export")[1]
     (tmp_path / "list.csv").write_text(exported, "utf-8")
-    assert asked(mtaq, "suppress", "import", str(tmp_path / "list.csv")) == {"imported": 1, "wrong": 0}
+    assert run_json(mtaq, "suppress", "import", str(tmp_path / "list.csv")) == {"imported": 1, "wrong": 0}
     assert mtaq("suppress", "export")[1] == exported
-    assert len(asked(mtaq, "suppress", "list")) == 1
-    assert mtaq("suppress", "show", odd)[0] == exits.OK
+    assert len(run_json(mtaq, "suppress", "list")) == 1
+    assert mtaq("suppress", "show", quoted)[0] == exits.OK
 
 
 SPREADSHEET = """\
@@ -314,8 +301,7 @@ grace@example.com;;49676;spring
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "cp1252"])
-def test_importing_a_spreadsheet(mtaq, tmp_path, encoding):
-    """Columns go by their names, addresses are found in what people paste, and a day that may be two is refused."""
+def test_suppression_import_reads_spreadsheet_csv_and_rejects_ambiguous_dates(mtaq, tmp_path, encoding):
     (tmp_path / "list.csv").write_text(SPREADSHEET, encoding)
     status, out, err = mtaq("suppress", "import", str(tmp_path / "list.csv"))
     assert (status, out) == (exits.DATA, "imported 2, 2 lines were invalid\n")
@@ -325,29 +311,26 @@ def test_importing_a_spreadsheet(mtaq, tmp_path, encoding):
     ]  # fmt: skip
 
 
-def test_a_reason_keeps_nobody_off_the_list(mtaq, tmp_path):
-    """Colours of a terminal, tabs, and more text than is kept: the recipient is suppressed all the same."""
+def test_suppression_import_sanitizes_and_truncates_reason_instead_of_rejecting(mtaq, tmp_path):
     (tmp_path / "list.csv").write_text(
         f"email;reason\nann@example.com;\x1b[31mleft\tus\x00\x1b[0m\nbob@example.com;{'long ' * 200}\n", "utf-8"
     )
     assert mtaq("suppress", "import", str(tmp_path / "list.csv")) == (exits.OK, "imported 2\n", "")
-    ann, bob = asked(mtaq, "suppress", "list")
+    ann, bob = run_json(mtaq, "suppress", "list")
     assert ann["reason"] == "left us"
     assert (bob["reason"][:9], bob["reason"][-1], len(bob["reason"])) == ("long long", "…", 500)
 
 
-def test_importing_what_has_unknown_columns(mtaq, tmp_path):
-    """Nothing is imported from a table that nobody can be certain of."""
+def test_suppression_import_rejects_file_with_ambiguous_columns(mtaq, tmp_path):
     (tmp_path / "list.csv").write_text("email,email 2\nann@example.com,bob@example.com\n")
     status, out, err = mtaq("suppress", "import", str(tmp_path / "list.csv"))
     assert (status, out) == (exits.DATA, "")
     assert "list.csv:1: " in err
     assert "'email 2'" in err
-    assert asked(mtaq, "suppress", "list") == []
+    assert run_json(mtaq, "suppress", "list") == []
 
 
-def test_importing_many_wrong_lines(mtaq, tmp_path):
-    """The first mistakes are told, the others counted."""
+def test_suppression_import_prints_first_20_errors_and_counts_the_rest(mtaq, tmp_path):
     (tmp_path / "list.csv").write_text("ann@example.com\n" + "ann@\n" * 100)
     status, out, err = mtaq("suppress", "import", str(tmp_path / "list.csv"))
     assert (status, out) == (exits.DATA, "imported 1, 100 lines were invalid\n")
@@ -355,8 +338,7 @@ def test_importing_many_wrong_lines(mtaq, tmp_path):
     assert "80 more" in err
 
 
-def test_an_import_that_is_interrupted(mtaq, tmp_path):
-    """What is stored is told, and importing the file again completes it."""
+def test_interrupted_suppression_import_reports_progress_and_can_be_rerun(mtaq, tmp_path):
     content = "".join(f"a{number}@example.com\n" for number in range(12_000)).encode()
     fifo, whole = tmp_path / "fifo", tmp_path / "list.csv"
     os.mkfifo(fifo)
@@ -370,7 +352,7 @@ def test_an_import_that_is_interrupted(mtaq, tmp_path):
             while time.monotonic() < deadline and stored() == 0:
                 time.sleep(0.05)
             os.kill(os.getpid(), signal.SIGTERM)
-            ended.wait(60)
+            finished.wait(60)
 
     def stored() -> int:
         database = Database(f"sqlite:///{tmp_path}/data/mtaq.db")
@@ -379,50 +361,46 @@ def test_an_import_that_is_interrupted(mtaq, tmp_path):
             return len(list(itertools.islice(SuppressionStore(database).all(datetime.now(UTC)), 1)))
         return 0
 
-    ended = threading.Event()
+    finished = threading.Event()
     writer = threading.Thread(target=interrupt)
     writer.start()
     status, _, err = mtaq("suppress", "import", str(fifo))
-    ended.set()
+    finished.set()
     writer.join()
     assert status == exits.INTERRUPTED
     assert re.search(r"the first (5000|10000) entries are stored", err)
-    assert asked(mtaq, "suppress", "import", str(whole)) == {"imported": 12_000, "wrong": 0}
+    assert run_json(mtaq, "suppress", "import", str(whole)) == {"imported": 12_000, "wrong": 0}
     assert mtaq("suppress", "export")[1].count("\n") == 12_001
 
 
-def test_exporting_what_looks_pasted(mtaq, tmp_path):
-    """A local-part that looks like a scheme comes back as it is."""
+def test_suppression_whose_local_part_starts_with_mailto_survives_export_and_import(mtaq, tmp_path):
     assert mtaq("suppress", "add", '"mailto:bob"@example.com')[0] == exits.OK
     exported = mtaq("suppress", "export")[1]
     assert mtaq("suppress", "remove", '"mailto:bob"@example.com')[0] == exits.OK
     (tmp_path / "list.csv").write_text(exported)
-    assert asked(mtaq, "suppress", "import", str(tmp_path / "list.csv")) == {"imported": 1, "wrong": 0}
+    assert run_json(mtaq, "suppress", "import", str(tmp_path / "list.csv")) == {"imported": 1, "wrong": 0}
     assert mtaq("suppress", "export")[1] == exported
 
 
-def test_importing_from_a_pipe(mtaq, monkeypatch):
-    """Standard input is a file as well; a line without end is wrong and not held in memory."""
+def test_suppression_import_reads_stdin_and_skips_overlong_line(mtaq, monkeypatch):
     monkeypatch.setattr("sys.stdin", io.StringIO("a@example.com\n" + "x" * 100_000 + "\nb@example.com\n"))
     status, out, err = mtaq("suppress", "import", "-")
     assert (status, out.startswith("imported 2")) == (exits.DATA, True)
     assert len(err) < 20_000
 
 
-def test_a_file_that_is_not_there(mtaq, tmp_path):
-    """A file that cannot be read is told by its name."""
+def test_suppress_import_and_dkim_add_name_missing_input_file(mtaq, tmp_path):
     for arguments in (["suppress", "import"], ["dkim", "add", "example.com", "s1", "--key"]):
         status, _, err = mtaq(*arguments, str(tmp_path / "none"))
         assert status == exits.OS_ERROR
         assert "none: No such file" in err
 
 
-def test_dkim_keys(mtaq, tmp_path):
-    """A key is made, its record printed, and the key itself only when it is asked for by name."""
+def test_dkim_commands_print_dns_record_and_show_private_key_only_on_reveal(mtaq, tmp_path):
     status, out, _ = mtaq("dkim", "generate", "example.com", "s1", "--algorithm", "ed25519", "--signs", "*.example.com")
     assert status == exits.OK
     assert out.startswith('s1._domainkey.example.com. IN TXT ( "v=DKIM1; k=ed25519; p=')
-    record = asked(mtaq, "dkim", "record", "s1._domainkey.example.com")
+    record = run_json(mtaq, "dkim", "record", "s1._domainkey.example.com")
     assert (record["type"], len(base64.b64decode(record["content"].rpartition("p=")[2]))) == ("TXT", 32)
     pem = mtaq("dkim", "reveal", "s1._domainkey.example.com")[1]
     assert pem.startswith("-----BEGIN PRIVATE KEY-----")
@@ -435,13 +413,14 @@ def test_dkim_keys(mtaq, tmp_path):
             assert secret not in out + err
     assert mtaq("dkim", "reveal", "s1._domainkey.example.com")[0] == exits.FAILURE
     (tmp_path / "key.pem").write_text(pem)
-    shown = asked(mtaq, "dkim", "add", "example.com", "s2", "--key", str(tmp_path / "key.pem"), "--header", "List-Id")
+    shown = run_json(
+        mtaq, "dkim", "add", "example.com", "s2", "--key", str(tmp_path / "key.pem"), "--header", "List-Id"
+    )
     assert (shown["algorithm"], shown["headers"], "pem" in shown) == ("ed25519-sha256", ["list-id"], False)
-    assert asked(mtaq, "dkim", "record", shown["id"])["content"] == record["content"]
+    assert run_json(mtaq, "dkim", "record", shown["id"])["content"] == record["content"]
 
 
-def test_dkim_mistakes(mtaq, monkeypatch):
-    """A key in use is not overwritten by a new one; what is no key is refused without being repeated."""
+def test_dkim_commands_refuse_to_overwrite_key_and_do_not_echo_invalid_key(mtaq, monkeypatch):
     assert mtaq("dkim", "generate", "example.com", "s1", "--algorithm", "ed25519")[0] == exits.OK
     status, _, err = mtaq("dkim", "generate", "example.com", "s1")
     assert status == exits.USAGE

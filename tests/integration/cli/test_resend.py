@@ -1,4 +1,4 @@
-"""``mtaq resend``: what has ended goes out once more, from what is left of it in the queues."""
+"""``mtaq resend`` rebuilds a finished message from its result or dead letter."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from mtaq.broker.setup import create_broker, required_queues
 from mtaq.config import load
 from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueMessage
 
-WHOLE: dict[str, object] = {"message-id": "a.1", "recipient": "ann@example.com", "mime": "Subject: x\r\n\r\nx\r\n"}
+MESSAGE: dict[str, object] = {"message-id": "a.1", "recipient": "ann@example.com", "mime": "Subject: x\r\n\r\nx\r\n"}
 
 
-async def again(directory: Path, queue: str, message: dict[str, object], kind: str) -> tuple[str, str, list[str]]:
-    """Return the new id and the note for a *message* that was in *queue*, and the ids that are in the outbox then."""
+async def resend(directory: Path, queue: str, message: dict[str, object], kind: str) -> tuple[str, str, list[str]]:
+    """Publish *message* to *queue* and resend it. Return the new ID, the note and the IDs in the outbox."""
     overrides = [
         f"--data-directory={directory}", f"--rabbitmq-address=embedded://{directory}/queue",
         "--rabbitmq-results=results", "--rabbitmq-dead=dead",
@@ -28,29 +28,29 @@ async def again(directory: Path, queue: str, message: dict[str, object], kind: s
         await broker.declare(required_queues(settings))
         body = json.dumps(message).encode()
         await broker.publish(queue, QueueMessage(body=body, type=kind, headers={"reason": "x"}), timeout_s=30)
-        [done] = await resend_messages(broker, settings, ["a.1"])
-        found: list[str] = []
-        await broker.scan("outbox", lambda waiting: found.append(json.loads(waiting.body)["message-id"]))
-        return done.new_id, done.note, found
+        [outcome] = await resend_messages(broker, settings, ["a.1"])
+        outbox_ids: list[str] = []
+        await broker.scan("outbox", lambda waiting: outbox_ids.append(json.loads(waiting.body)["message-id"]))
+        return outcome.new_id, outcome.note, outbox_ids
     finally:
         await broker.close()
 
 
-async def test_a_dead_letter_goes_back_as_it_is(tmp_path: Path) -> None:
-    """It was never sent, so it keeps its id."""
-    new, _, found = await again(tmp_path, "dead", WHOLE, OUTBOX_TYPE)
-    assert (new, found) == ("a.1", ["a.1"])
+async def test_resent_dead_letter_keeps_its_message_id(tmp_path: Path) -> None:
+    """It was never delivered, so it cannot be mistaken for a duplicate."""
+    new_id, _, outbox_ids = await resend(tmp_path, "dead", MESSAGE, OUTBOX_TYPE)
+    assert (new_id, outbox_ids) == ("a.1", ["a.1"])
 
 
-async def test_a_result_makes_a_new_message(tmp_path: Path) -> None:
-    """Under the old id delivery would know it as sent."""
-    new, _, found = await again(tmp_path, "results", WHOLE | {"results": [{"code": 250}]}, RESULT_TYPE)
-    assert new != "a.1"
-    assert found == [new]
+async def test_resending_from_result_assigns_new_message_id(tmp_path: Path) -> None:
+    """With the old ID, delivery would treat it as already sent."""
+    new_id, _, outbox_ids = await resend(tmp_path, "results", MESSAGE | {"results": [{"code": 250}]}, RESULT_TYPE)
+    assert new_id != "a.1"
+    assert outbox_ids == [new_id]
 
 
 @pytest.mark.parametrize(
-    ("lost", "word"),
+    ("changes", "expected_text"),
     [
         ({"mime": None}, "keepmime"),
         ({"dkim": {"domain": "example.com", "selector": "s"}}, "key"),
@@ -58,15 +58,19 @@ async def test_a_result_makes_a_new_message(tmp_path: Path) -> None:
         ({"mime": None, "key": "0" * 32}, "store"),
     ],
 )
-async def test_what_a_result_lacks_is_said(tmp_path: Path, lost: dict[str, object], word: str) -> None:
-    """Nothing is sent that would differ from the first time."""
-    new, note, found = await again(tmp_path, "results", WHOLE | lost, RESULT_TYPE)
-    assert (new, found) == ("", [])
-    assert word in note
+async def test_resend_explains_why_incomplete_result_cannot_be_resent(
+    tmp_path: Path, changes: dict[str, object], expected_text: str
+) -> None:
+    """A result may lack the content, the DKIM key or the smarthost password."""
+    new_id, note, outbox_ids = await resend(tmp_path, "results", MESSAGE | changes, RESULT_TYPE)
+    assert (new_id, outbox_ids) == ("", [])
+    assert expected_text in note
 
 
-async def test_a_long_queue_is_not_searched_to_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Then nobody says that the content is gone."""
+async def test_resend_reports_when_search_stopped_at_scan_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The note must not claim that the content is gone."""
     monkeypatch.setattr("mtaq.admin.resend_search.MAX_SCANNED_MESSAGES", 1)
-    _, note, _ = await again(tmp_path, "results", WHOLE | {"message-id": "b.1"}, RESULT_TYPE)
+    _, note, _ = await resend(tmp_path, "results", MESSAGE | {"message-id": "b.1"}, RESULT_TYPE)
     assert "among the first 1 messages of results" in note

@@ -1,4 +1,4 @@
-"""``mtaq local``, ``block`` and ``source``: what they print, what they change, how they end."""
+"""``mtaq local``, ``block`` and ``source``: their output, effects and exit statuses."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from mtaq.broker.address import parse_addresses
 from mtaq.cli.main import main
 from mtaq.runtime import exits
 from mtaq.state.database import Database
-from tests.integration.runtime.test_ports_and_users import python_for_everybody
+from tests.integration.runtime.test_ports_and_users import world_readable_python
 from tests.support.queues import MAX_WAIT_S, unique_name
 
 pytestmark = pytest.mark.extended
@@ -38,7 +38,7 @@ def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 
 @pytest.fixture
 def mtaq(settings: dict[str, str], capsys: pytest.CaptureFixture[str]) -> Mtaq:
-    """Runs one command line; returns exit status, standard output and standard error."""
+    """Runs a command line, and returns its exit status, stdout and stderr."""
     if os.geteuid() != 0:
         Path(settings["data-directory"]).mkdir()
 
@@ -50,27 +50,25 @@ def mtaq(settings: dict[str, str], capsys: pytest.CaptureFixture[str]) -> Mtaq:
     return run
 
 
-def listed(mtaq: Mtaq, group: str) -> list[dict[str, object]]:
+def list_rules(mtaq: Mtaq, group: str) -> list[dict[str, object]]:
     status, out, _ = mtaq(group, "list", "--json")
     assert status == exits.OK
     rows: list[dict[str, object]] = json.loads(out)
     return rows
 
 
-def test_local_addresses(mtaq):
-    """Patterns are added in one spelling, listed, and removed again."""
+def test_local_addresses_are_normalized_added_listed_and_removed(mtaq):
     status, out, _ = mtaq("local", "add", "Ann@Example.com", "*@example.org", "--comment", "ours")
     assert (status, out) == (exits.OK, "added ann@example.com (exact)\nadded *@example.org (wildcard)\n")
     assert mtaq("local", "add", "ann@example.com")[1] == "already exists: ann@example.com (exact)\n"
-    rows = [(row["pattern"], row["kind"], row["comment"]) for row in listed(mtaq, "local")]
+    rows = [(row["pattern"], row["kind"], row["comment"]) for row in list_rules(mtaq, "local")]
     assert rows == [("ann@example.com", "exact", ""), ("*@example.org", "wildcard", "ours")]
     status, out, err = mtaq("local", "remove", "ANN@example.com", "bob@example.com")
     assert (status, out, err) == (exits.FAILURE, "removed ann@example.com\n", "mtaq: there is no bob@example.com\n")
-    assert [row["pattern"] for row in listed(mtaq, "local")] == ["*@example.org"]
+    assert [row["pattern"] for row in list_rules(mtaq, "local")] == ["*@example.org"]
 
 
-def test_testing_local_addresses(mtaq):
-    """The test names the pattern; one address that is not local makes the exit status 1."""
+def test_local_test_shows_matching_pattern_and_exits_1_for_non_local_address(mtaq):
     assert mtaq("local", "add", "--kind", "regex", r"a+@example\.com")[0] == exits.OK
     assert mtaq("local", "test", "AAA@example.com")[0] == exits.OK
     status, out, _ = mtaq("local", "test", "aaa@example.com", "postmaster", "--json")
@@ -81,11 +79,10 @@ def test_testing_local_addresses(mtaq):
     ]
 
 
-def test_blocks(mtaq):
-    """Networks are blocked with reason and end, listed by address, and let in again."""
+def test_network_blocks_are_added_with_reason_and_expiry_listed_and_removed(mtaq):
     assert mtaq("block", "add", "2001:db8::/32", "192.0.2.1", "--reason", "spam", "--for", "1d")[0] == exits.OK
     assert mtaq("block", "add", "192.0.2.0/24")[1] == "blocked 192.0.2.0/24\n"
-    rows = listed(mtaq, "block")
+    rows = list_rules(mtaq, "block")
     assert [(row["network"], row["reason"], row["automatic"], row["expires"] is None) for row in rows] == [
         ("192.0.2.0/24", "", False, True),
         ("192.0.2.1/32", "spam", False, False),
@@ -96,16 +93,15 @@ def test_blocks(mtaq):
     assert json.loads(out) == {"removed": ["192.0.2.1/32"], "missing": ["10.0.0.0/8"]}
 
 
-def test_sources(mtaq):
-    """An address has one name at a time."""
+def test_source_set_replaces_ehlo_name_and_source_remove_deletes_it(mtaq):
     for name in ("a.example.com", "B.example.com"):
         assert mtaq("source", "set", "2001:DB8::1", name)[0] == exits.OK
-    assert [(row["ip"], row["name"]) for row in listed(mtaq, "source")] == [("2001:db8::1", "b.example.com")]
+    assert [(row["ip"], row["name"]) for row in list_rules(mtaq, "source")] == [("2001:db8::1", "b.example.com")]
     assert mtaq("source", "remove", "2001:db8::1") == (exits.OK, "removed 2001:db8::1\n", "")
     assert mtaq("source", "remove", "2001:db8::1")[0] == exits.FAILURE
 
 
-def test_changing_the_ehlo_name_keeps_the_proxy(mtaq, settings, tmp_path):
+def test_changing_ehlo_name_of_source_ip_keeps_its_proxy(mtaq, settings, tmp_path):
     (tmp_path / "password").write_text("secret")
     login = ("--username", "ann", "--password-file", str(tmp_path / "password"))
     assert mtaq("source", "set", "192.0.2.1", "a.example.com", "--proxy", "one.test", *login)[0] == exits.OK
@@ -128,7 +124,7 @@ def test_password_in_a_proxy_address_is_not_echoed(mtaq, proxy):
     assert "secret" not in err
 
 
-def test_suppression_that_matches_nothing_is_rejected_but_can_be_removed(mtaq):
+def test_malformed_suppression_pattern_is_rejected_by_add_but_accepted_by_remove(mtaq):
     pattern = "ann@example.com,*@example.org"
     assert mtaq("suppress", "add", pattern)[0] == exits.USAGE
     assert mtaq("suppress", "add", '"ann@home"@example.com')[0] == exits.OK
@@ -137,13 +133,12 @@ def test_suppression_that_matches_nothing_is_rejected_but_can_be_removed(mtaq):
 
 
 @pytest.mark.parametrize(
-    ("group", "words"),
+    ("group", "expected_output"),
     [("local", "no local addresses"), ("block", "no blocked networks"), ("source", "no EHLO names configured")],
 )
-def test_nothing_there(mtaq, group, words):
-    """An empty list says so, and is an empty list in JSON."""
-    assert mtaq(group, "list") == (exits.OK, f"{words}\n", "")
-    assert listed(mtaq, group) == []
+def test_empty_rule_list_prints_message_or_empty_json_array(mtaq, group, expected_output):
+    assert mtaq(group, "list") == (exits.OK, f"{expected_output}\n", "")
+    assert list_rules(mtaq, group) == []
 
 
 @pytest.mark.parametrize(
@@ -161,26 +156,23 @@ def test_nothing_there(mtaq, group, words):
         ("source", "set", "192.0.2.1", "not a name"),
     ],
 )
-def test_wrong_usage(mtaq, arguments):
-    """What cannot be meant is told, ends with 64, and nothing is touched."""
+def test_invalid_local_block_and_source_arguments_exit_with_usage_error(mtaq, arguments):
     status, out, err = mtaq(*arguments)
     assert (status, out) == (exits.USAGE, "")
     assert err
-    assert listed(mtaq, "local") == []
+    assert list_rules(mtaq, "local") == []
 
 
-def test_what_people_read_is_taken_as_far_as_it_can_be_shown(mtaq):
-    """A comment on two lines has one, and a long reason is cut: neither keeps an entry from being made."""
+def test_multiline_comment_is_flattened_and_long_reason_is_truncated(mtaq):
     assert mtaq("local", "add", "ann@example.com", "--comment", "two\nlines")[0] == exits.OK
-    assert [row["comment"] for row in listed(mtaq, "local")] == ["two lines"]
+    assert [row["comment"] for row in list_rules(mtaq, "local")] == ["two lines"]
     assert mtaq("block", "add", "192.0.2.1", "--reason", "x" * 501)[0] == exits.OK
-    assert [row["reason"] for row in listed(mtaq, "block")] == ["x" * 499 + "…"]
+    assert [row["reason"] for row in list_rules(mtaq, "block")] == ["x" * 499 + "…"]
 
 
-def test_the_hand_of_root(mtaq, settings, tmp_path):
-    """Root's verbs leave nothing behind that the folder's owner could not write."""
+def test_command_run_as_root_creates_files_owned_by_data_directory_owner(mtaq, settings, tmp_path):
     if os.geteuid() != 0:
-        pytest.skip("only root can make files of others")
+        pytest.skip("only root can change file ownership")
     data = Path(settings["data-directory"])
     data.mkdir()
     os.chown(data, 12345, 12345)
@@ -188,32 +180,30 @@ def test_the_hand_of_root(mtaq, settings, tmp_path):
     assert {path.stat().st_uid for path in data.iterdir()} == {12345}
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
-def test_the_user_is_dropped_to(settings, public_path):
-    """With ``user`` the verbs are that user, folders included; somebody else is refused with 77."""
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch users")
+def test_command_drops_to_configured_user_and_other_users_get_exit_77(settings, public_path):
     settings = settings | {key: str(public_path / key) for key in settings if key.endswith("-directory")}
-    python, environment = python_for_everybody()
+    python, environment = world_readable_python()
     arguments = [f"--{key}={value}" for key, value in settings.items()]
 
-    def run(*more: str, user: int | None = None) -> subprocess.CompletedProcess[str]:
+    def run(*extra: str, user: int | None = None) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [*python, "-m", "mtaq", "local", *more, *arguments], user=user, group=user, extra_groups=[],
+            [*python, "-m", "mtaq", "local", *extra, *arguments], user=user, group=user, extra_groups=[],
             cwd=PROJECT, env=os.environ | environment, capture_output=True, text=True, timeout=MAX_WAIT_S,
         )  # fmt: skip
 
-    made = run("add", "ann@example.com", "--user=nobody")
-    assert made.returncode == exits.OK, made.stderr
+    added = run("add", "ann@example.com", "--user=nobody")
+    assert added.returncode == exits.OK, added.stderr
     data = Path(settings["data-directory"])
     assert {path.stat().st_uid for path in (data, *data.iterdir())} == {65534}
     data.chmod(0o755)
-    stranger = run("list", user=12345)
-    assert stranger.returncode == exits.NO_PERMISSION
-    assert "Permission denied" in stranger.stderr
-    assert "Traceback" not in stranger.stderr
+    other_user = run("list", user=12345)
+    assert other_user.returncode == exits.NO_PERMISSION
+    assert "Permission denied" in other_user.stderr
+    assert "Traceback" not in other_user.stderr
 
 
-def test_no_database(mtaq, settings):
-    """A database that cannot be used is 78, one that does not answer 69; the password is not told."""
+def test_unusable_database_exits_78_and_unreachable_one_exits_69_without_password(mtaq, settings):
     settings["database-address"] = "sqlite:///no/such/folder/mtaq.db"
     assert mtaq("block", "list")[0] == exits.CONFIG
     settings["database-address"] = "postgresql://mtaq:hunter2@127.0.0.1:1/mtaq"
@@ -223,26 +213,24 @@ def test_no_database(mtaq, settings):
 
 
 @pytest.mark.peers
-def test_postgresql(mtaq, settings, postgresql):
-    """The verbs work on PostgreSQL as they do on SQLite."""
+def test_local_block_and_source_commands_work_on_postgresql(mtaq, settings, postgresql):
     settings["database-address"] = postgresql.create_database()
-    test_local_addresses(mtaq)
-    test_blocks(mtaq)
-    test_sources(mtaq)
+    test_local_addresses_are_normalized_added_listed_and_removed(mtaq)
+    test_network_blocks_are_added_with_reason_and_expiry_listed_and_removed(mtaq)
+    test_source_set_replaces_ehlo_name_and_source_remove_deletes_it(mtaq)
 
 
 @pytest.mark.rabbitmq
-async def test_running_processes_are_told(settings, rabbitmq, tmp_path):
-    """A change is told over the exchange; one that nobody can be told of is made all the same."""
-    exchange, notices = unique_name("cluster"), list[bytes]()
+async def test_rule_change_is_broadcast_and_still_saved_when_broker_is_down(settings, rabbitmq, tmp_path):
+    exchange, broadcasts = unique_name("cluster"), list[bytes]()
     settings |= {"rabbitmq-address": rabbitmq.address, "cluster-exchange": exchange}
     broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     await broker.start()
-    broker.subscribe(exchange, notices.append)
-    await until(lambda: notices == [b""])
+    broker.subscribe(exchange, broadcasts.append)
+    await until(lambda: broadcasts == [b""])
     arguments = [f"--{key}={value}" for key, value in settings.items()]
     assert await asyncio.to_thread(main, ["source", "set", "192.0.2.1", "a.example.com", *arguments]) == exits.OK
-    await until(lambda: notices == [b"", b"changed"])
+    await until(lambda: broadcasts == [b"", b"changed"])
     await broker.close()
     settings["rabbitmq-address"] = "amqp://127.0.0.1:1/"
     arguments = [f"--{key}={value}" for key, value in settings.items()]

@@ -1,4 +1,4 @@
-"""`mtaq send` over real sockets, to the sink; and the examples of the guide, run as they stand."""
+"""``mtaq send`` and its sendmail aliases against a real sink, including the examples in the guide."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ Send = Callable[..., int]
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Start sinks, with replies as on the command line."""
+    """Start sinks. *replies* have the syntax of ``--reply``."""
     started: list[RunningSink] = []
 
     def start_one(
@@ -73,22 +73,25 @@ def send(monkeypatch: pytest.MonkeyPatch) -> Send:
     return run
 
 
-def at(sink: RunningSink) -> list[str]:
+def server_option(sink: RunningSink) -> list[str]:
     return ["--server", f"127.0.0.1:{sink.port}"]
 
 
-def test_message_arrives(start: Start, send: Send, capsys: pytest.CaptureFixture[str]) -> None:
-    """A whole message arrives byte for byte with CRLF, ended by a lone dot; the server's words are printed."""
+def test_send_submits_message_up_to_lone_dot_and_prints_server_reply(
+    start: Start, send: Send, capsys: pytest.CaptureFixture[str]
+) -> None:
     sink = start("message=250 2.6.0 relay.abc.1 for <a@x.test>")
-    assert send(*at(sink), "-f", "f@x.test", "a@x.test", "B <b@x.test>", "a@x.test") == exits.OK
+    assert send(*server_option(sink), "-f", "f@x.test", "a@x.test", "B <b@x.test>", "a@x.test") == exits.OK
     assert sink.contents() == [MESSAGE.partition(b"\n.\n")[0].replace(b"\n", b"\r\n") + b"\r\n"]
     [note] = sink.notes()
     assert (note["reverse-path"], note["forward-paths"]) == ("f@x.test", ["a@x.test", "b@x.test"])
     assert capsys.readouterr().out == "2.6.0 relay.abc.1 for <a@x.test>\n"
 
 
-def test_a_relay_that_restarts(start: Start, send: Send, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Mail of this host's programs is not lost because the relay starts at that moment."""
+def test_send_retries_when_local_relay_refuses_first_connection(
+    start: Start, send: Send, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Mail from local programs must not be lost while the relay restarts."""
     sink = start()
     connect, refused = session.connect_by_name, [ConnectionRefusedError()]
 
@@ -102,27 +105,24 @@ def test_a_relay_that_restarts(start: Start, send: Send, monkeypatch: pytest.Mon
     assert len(sink.contents()) == 1
 
 
-def test_lone_dot_is_text_with_i(start: Start, send: Send) -> None:
-    """With -i, or -oi, a lone dot is text like any other."""
+def test_send_i_option_treats_lone_dot_as_content(start: Start, send: Send) -> None:
     sink = start()
-    assert send(*at(sink), "-i", "a@x.test") == exits.OK
-    assert send(*at(sink), "-oi", "a@x.test") == exits.OK
+    assert send(*server_option(sink), "-i", "a@x.test") == exits.OK
+    assert send(*server_option(sink), "-oi", "a@x.test") == exits.OK
     assert sink.contents() == [MESSAGE.replace(b"\n", b"\r\n")] * 2
 
 
-def test_recipients_from_fields(start: Start, send: Send) -> None:
-    """With -t the recipients stand in the message, beside those named; Bcc is not sent."""
+def test_send_t_option_reads_recipients_from_headers_and_strips_bcc(start: Start, send: Send) -> None:
     sink = start()
-    assert send(*at(sink), "-t", "a@x.test") == exits.OK
+    assert send(*server_option(sink), "-t", "a@x.test") == exits.OK
     assert sink.notes()[0]["forward-paths"] == ["a@x.test", "to@x.test", "bcc@x.test"]
     assert b"bcc" not in sink.contents()[0].lower()
-    assert send(*at(sink), "-t", message=b"Subject: nobody\n\n") == exits.DATA
+    assert send(*server_option(sink), "-t", message=b"Subject: nobody\n\n") == exits.DATA
 
 
-def test_missing_fields(start: Start, send: Send) -> None:
-    """A text without header section becomes a message, from the user of this host."""
+def test_send_adds_headers_and_local_sender_to_bare_text(start: Start, send: Send) -> None:
     sink = start()
-    assert send(*at(sink), "a@x.test", message=b"just text\n") == exits.OK
+    assert send(*server_option(sink), "a@x.test", message=b"just text\n") == exits.OK
     [content] = sink.contents()
     assert content.endswith(b"\r\n\r\njust text\r\n")
     assert sink.notes()[0]["reverse-path"].startswith(f"{getpass.getuser()}@")
@@ -130,30 +130,27 @@ def test_missing_fields(start: Start, send: Send) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "<>"])
-def test_null_reverse_path(start: Start, send: Send, text: str) -> None:
-    """-f with nothing, or with <>, is the null reverse-path."""
+def test_send_f_option_accepts_null_sender(start: Start, send: Send, text: str) -> None:
     sink = start()
-    assert send(*at(sink), "-f", text, "a@x.test") == exits.OK
+    assert send(*server_option(sink), "-f", text, "a@x.test") == exits.OK
     assert sink.notes()[0]["reverse-path"] == ""
 
 
-def test_addresses_are_not_changed(start: Start, send: Send) -> None:
-    """Unusual addresses reach the server as they were written, UTF-8 with SMTPUTF8, 8-bit content with its BODY."""
+def test_send_passes_quoted_and_utf8_addresses_unchanged(start: Start, send: Send) -> None:
     sink = start()
     unusual = ['"a b"@x.test', "a,b@x.test", "jörg@bücher.test"]
-    assert send(*at(sink), *unusual, message="Subject: grün\n\n".encode()) == exits.OK
+    assert send(*server_option(sink), *unusual, message="Subject: grün\n\n".encode()) == exits.OK
     [note] = sink.notes()
     assert note["forward-paths"] == unusual
     assert note["smtputf8"]
     assert note["body"] == "8bitmime"
 
 
-def test_starttls_is_used(start: Start, send: Send, tmp_path: Path) -> None:
-    """Where the server offers STARTTLS it is used, whatever its certificate."""
+def test_send_uses_starttls_without_verifying_certificate(start: Start, send: Send, tmp_path: Path) -> None:
     certificate = tmp_path / "sink.pem"
     trustme.CA().issue_cert("sink.test").private_key_and_cert_chain_pem.write_to_path(certificate)
     sink = start(certificate=certificate)
-    assert send(*at(sink), "a@x.test") == exits.OK
+    assert send(*server_option(sink), "a@x.test") == exits.OK
     assert sink.notes()[0]["tls"]["version"] == "TLSv1.3"
 
 
@@ -171,23 +168,24 @@ def test_starttls_is_used(start: Start, send: Send, tmp_path: Path) -> None:
         ("message=451 4.3.0 later", exits.TEMPORARY),
     ],
 )
-def test_refusals(start: Start, send: Send, capsys: pytest.CaptureFixture[str], reply: str, status: int) -> None:
-    """A refusal is said with the server's words and told apart: for good, or to be tried again."""
+def test_send_maps_smtp_rejections_to_exit_status_and_prints_reply(
+    start: Start, send: Send, capsys: pytest.CaptureFixture[str], reply: str, status: int
+) -> None:
     sink = start(reply)
-    assert send(*at(sink), "a@x.test", "b@x.test") == status
+    assert send(*server_option(sink), "a@x.test", "b@x.test") == status
     assert reply.partition("=")[2] in capsys.readouterr().err
     assert sink.contents() == []
 
 
-def test_ehlo_refused(start: Start, send: Send) -> None:
-    """A server that knows neither EHLO nor HELO is a failure for good."""
-    assert send(*at(start("ehlo=502 5.5.1 no")), "a@x.test") == exits.UNAVAILABLE
+def test_send_exits_unavailable_when_ehlo_and_helo_are_rejected(start: Start, send: Send) -> None:
+    assert send(*server_option(start("ehlo=502 5.5.1 no")), "a@x.test") == exits.UNAVAILABLE
 
 
-def test_some_recipients_refused(start: Start, send: Send, capsys: pytest.CaptureFixture[str]) -> None:
-    """The others get the message; the refused ones are named, and the status tells."""
+def test_send_delivers_to_accepted_recipients_and_reports_rejected_ones(
+    start: Start, send: Send, capsys: pytest.CaptureFixture[str]
+) -> None:
     sink = start("rcpt=550 5.1.1 unknown", percent=50)
-    assert send(*at(sink), "a@x.test", "b@x.test") == NO_USER
+    assert send(*server_option(sink), "a@x.test", "b@x.test") == NO_USER
     assert sink.notes()[0]["forward-paths"] == ["a@x.test"]
     errors = capsys.readouterr().err
     assert "b@x.test: 550 5.1.1 unknown" in errors
@@ -196,7 +194,7 @@ def test_some_recipients_refused(start: Start, send: Send, capsys: pytest.Captur
 
 @pytest.fixture
 def sendmail(start: Start, tmp_path: Path) -> tuple[RunningSink, Callable[..., subprocess.CompletedProcess[str]]]:
-    """A sink, and links to `mtaq` under the names of sendmail that deliver to it."""
+    """A sink, and a function that runs ``mtaq`` through a symlink with one of sendmail's names."""
     sink = start()
     config = tmp_path / "mtaq.conf"
     config.write_text(f"smtp-port: {sink.port}\nsmtp-certificate: /nowhere/certificate.pem\n")
@@ -212,46 +210,44 @@ def sendmail(start: Start, tmp_path: Path) -> tuple[RunningSink, Callable[..., s
     return sink, call
 
 
-def test_called_as_sendmail(sendmail: Any) -> None:
-    """Cron's call brings its report to everybody in MAILTO, and nothing is printed that cron or PHP would pass on."""
+def test_sendmail_alias_accepts_cron_arguments_and_prints_nothing(sendmail: Any) -> None:
     sink, call = sendmail
     report = "From: root (Cron Daemon)\nTo: root,b@x.test\nBcc: c@x.test\nSubject: Cron\n\ndone\n"
-    ran = call("sendmail", "-i", "-FCronDaemon", "-B8BITMIME", "-oem", "root,b@x.test", text=report)
-    assert (ran.returncode, ran.stdout, ran.stderr) == (exits.OK, "", "")
-    here = platform.node()
-    assert sink.notes()[0]["forward-paths"] == [f"root@{here}", "b@x.test"]
+    result = call("sendmail", "-i", "-FCronDaemon", "-B8BITMIME", "-oem", "root,b@x.test", text=report)
+    assert (result.returncode, result.stdout, result.stderr) == (exits.OK, "", "")
+    hostname = platform.node()
+    assert sink.notes()[0]["forward-paths"] == [f"root@{hostname}", "b@x.test"]
     assert (
-        f"From: root@{here} (Cron Daemon)\r\nTo: root@{here},b@x.test\r\nSubject: Cron".encode() in sink.contents()[0]
+        f"From: root@{hostname} (Cron Daemon)\r\nTo: root@{hostname},b@x.test\r\nSubject: Cron".encode()
+        in sink.contents()[0]
     )
 
 
-def test_other_tasks_of_sendmail(sendmail: Any) -> None:
-    """What distributions and monitoring call works without a message on standard input."""
+def test_sendmail_alias_handles_newaliases_queue_run_and_verify_modes(sendmail: Any) -> None:
     _, call = sendmail
     assert call("newaliases").returncode == exits.OK
     assert call("sendmail", "-q15m").returncode == exits.OK
     assert call("sendmail", "-bd").returncode == exits.USAGE
-    asked = call("sendmail", "-bv", "a@x.test", "b@x.test")
-    assert (asked.returncode, [line.split(":")[0] for line in asked.stdout.splitlines()]) == (
+    verified = call("sendmail", "-bv", "a@x.test", "b@x.test")
+    assert (verified.returncode, [line.split(":")[0] for line in verified.stdout.splitlines()]) == (
         0,
         ["a@x.test", "b@x.test"],
     )
 
 
-def test_smtp_on_standard_input(sendmail: Any) -> None:
-    """Mailers of PHP frameworks speak SMTP with `sendmail -bs`."""
+def test_sendmail_bs_speaks_smtp_on_stdin(sendmail: Any) -> None:
+    """PHP frameworks use this mode."""
     sink, call = sendmail
-    said = "EHLO x\r\nMAIL FROM:<a@x.test>\r\nRCPT TO:<b@x.test>\r\nDATA\r\nSubject: x\r\n\r\n..dot\r\n.\r\n"
-    ran = call("sendmail", "-bs", "-i", text=said)
-    codes = [line[:3] for line in ran.stdout.splitlines() if line[3:4] == " "]
-    assert (ran.returncode, codes) == (exits.OK, ["220", "250", "250", "250", "354", "250", "221"])
+    dialog = "EHLO x\r\nMAIL FROM:<a@x.test>\r\nRCPT TO:<b@x.test>\r\nDATA\r\nSubject: x\r\n\r\n..dot\r\n.\r\n"
+    result = call("sendmail", "-bs", "-i", text=dialog)
+    codes = [line[:3] for line in result.stdout.splitlines() if line[3:4] == " "]
+    assert (result.returncode, codes) == (exits.OK, ["220", "250", "250", "250", "354", "250", "221"])
     assert sink.contents() == [b"Subject: x\r\n\r\n.dot\r\n"]
-    ran = call("sendmail", "-bs", f"--smtp-port={free_port()}")
-    assert (ran.returncode, ran.stdout[:4]) == (exits.TEMPORARY, "421 ")
+    result = call("sendmail", "-bs", f"--smtp-port={free_port()}")
+    assert (result.returncode, result.stdout[:4]) == (exits.TEMPORARY, "421 ")
 
 
-def test_queues_by_the_names_of_sendmail(tmp_path: Path, sendmail: Any) -> None:
-    """`mailq` lists the queues, and `sendmail -q` looks for what waits in the outbox."""
+def test_mailq_lists_queues_and_sendmail_q_flushes_outbox(tmp_path: Path, sendmail: Any) -> None:
     _, call = sendmail
     directories = {"run-directory": "run", "data-directory": "data"}
     lines = [
@@ -262,63 +258,65 @@ def test_queues_by_the_names_of_sendmail(tmp_path: Path, sendmail: Any) -> None:
     listed = call("mailq")
     assert (listed.returncode, "outbox" in listed.stdout) == (exits.OK, True), listed.stderr
     flushed = call("sendmail", "-q")
-    assert (flushed.returncode, "outbox" in flushed.stderr) == (exits.CANNOT_CREATE, True)  # no relay has made it
+    assert (flushed.returncode, "outbox" in flushed.stderr) == (exits.CANNOT_CREATE, True)  # no relay has declared it
 
 
-def test_notices_wanted(start: Start, send: Send) -> None:
-    """-N, -R and -V reach the server for every recipient."""
+def test_send_passes_dsn_options_for_every_recipient(start: Start, send: Send) -> None:
     sink = start(script="recipients: 1")
-    assert send(*at(sink), "-N", "success,failure", "-Rhdrs", "-V", "id=1", "a@x.test", "b@x.test") == exits.OK
+    assert (
+        send(*server_option(sink), "-N", "success,failure", "-Rhdrs", "-V", "id=1", "a@x.test", "b@x.test") == exits.OK
+    )
     for note in sink.notes():
-        wanted = {note["forward-paths"][0]: {"notify": ["SUCCESS", "FAILURE"]}}
-        assert note["dsn"] == {"ret": "HDRS", "envid": "id=1", "recipients": wanted}
+        expected = {note["forward-paths"][0]: {"notify": ["SUCCESS", "FAILURE"]}}
+        assert note["dsn"] == {"ret": "HDRS", "envid": "id=1", "recipients": expected}
     assert len(sink.notes()) == 2
-    assert send(*at(sink), "-N", "sometimes", "a@x.test") == exits.USAGE
+    assert send(*server_option(sink), "-N", "sometimes", "a@x.test") == exits.USAGE
 
 
-PEOPLE = [f"p{number}@x.test" for number in range(250)]
-TO_ALL = b"To: p1@X.test, p2@x.test\nBcc: " + b",\n ".join(each.encode() for each in PEOPLE) + b"\n\nhello\n"
+RECIPIENTS = [f"p{number}@x.test" for number in range(250)]
+TO_ALL = b"To: p1@X.test, p2@x.test\nBcc: " + b",\n ".join(each.encode() for each in RECIPIENTS) + b"\n\nhello\n"
 
 
-def reached(sink: RunningSink) -> list[str]:
-    """Everybody who got a copy, as often as they got one."""
+def delivered_recipients(sink: RunningSink) -> list[str]:
+    """Return the recipients of all messages at the sink, including duplicates."""
     return sorted(path for note in sink.notes() for path in note["forward-paths"])
 
 
-def test_recipients_are_never_cut(start: Start, send: Send) -> None:
-    """Neither the number of addresses in a field, nor that of fields, keeps anybody from the message."""
+def test_send_t_option_finds_all_recipients_in_very_large_header(start: Start, send: Send) -> None:
     sink = start()
     many = [f"b{number}@x.test" for number in range(1_005)]
     fields = b"X-Filler: x\n" * 1_100 + b"X-Long: " + b"x\n " * 100_000
     message = b"To: to@x.test\n" + fields + b"\nBcc: " + ", ".join(many).encode() + b"\n\nhello\n"
-    assert send(*at(sink), "-t", message=message) == exits.OK
-    assert reached(sink) == sorted([*many, "to@x.test"])
+    assert send(*server_option(sink), "-t", message=message) == exits.OK
+    assert delivered_recipients(sink) == sorted([*many, "to@x.test"])
     assert b"b7@" not in sink.contents()[0]
 
 
 @pytest.mark.parametrize("recipients", [1, 3, 100, 249])
 @pytest.mark.parametrize("without", ["", "without: PIPELINING"])
-def test_more_recipients_than_a_transaction_takes(start: Start, send: Send, recipients: int, without: str) -> None:
-    """Where the server has enough, further transactions follow on the same connection; everybody gets one copy."""
+def test_send_splits_recipients_over_server_limit_into_transactions_on_one_connection(
+    start: Start, send: Send, recipients: int, without: str
+) -> None:
     sink = start(script=f"recipients: {recipients}\n{without}")
-    assert send(*at(sink), "-t", "p3@x.test", message=TO_ALL) == exits.OK
-    assert reached(sink) == sorted(PEOPLE)
-    assert len(sink.notes()) == -(-len(PEOPLE) // recipients)
+    assert send(*server_option(sink), "-t", "p3@x.test", message=TO_ALL) == exits.OK
+    assert delivered_recipients(sink) == sorted(RECIPIENTS)
+    assert len(sink.notes()) == -(-len(RECIPIENTS) // recipients)
     assert len({note["connection"] for note in sink.notes()}) == 1
 
 
-def test_server_that_takes_nothing_from_who_names_too_many(start: Start, send: Send) -> None:
-    """A server may refuse the whole message for that: then it is named fewer."""
+def test_send_retries_with_fewer_recipients_when_data_is_rejected_for_too_many(start: Start, send: Send) -> None:
     sink = start(script="recipients: 100\ndata message=1: 554 5.5.0 too many recipients")
-    assert send(*at(sink), *PEOPLE) == exits.OK
-    assert reached(sink) == sorted(PEOPLE)
+    assert send(*server_option(sink), *RECIPIENTS) == exits.OK
+    assert delivered_recipients(sink) == sorted(RECIPIENTS)
 
 
-def test_full_mailbox_is_not_a_full_transaction(start: Start, send: Send, capsys: pytest.CaptureFixture[str]) -> None:
-    """Both are 452, and without an enhanced status code nothing tells them apart but another try."""
+def test_send_distinguishes_full_mailbox_from_recipient_limit(
+    start: Start, send: Send, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Both are 452. Without an enhanced status code, only a retry tells them apart."""
     sink = start(script="rcpt to=p7@*: 452 mailbox full\nrcpt to=p9@*: 452 4.2.2 mailbox full")
-    assert send(*at(sink), *PEOPLE) == exits.TEMPORARY
-    assert reached(sink) == sorted(set(PEOPLE) - {"p7@x.test", "p9@x.test"})
+    assert send(*server_option(sink), *RECIPIENTS) == exits.TEMPORARY
+    assert delivered_recipients(sink) == sorted(set(RECIPIENTS) - {"p7@x.test", "p9@x.test"})
     assert sorted(capsys.readouterr().err.splitlines()) == [
         "mtaq send: p7@x.test: 452 mailbox full",
         "mtaq send: p9@x.test: 452 4.2.2 mailbox full",
@@ -327,15 +325,16 @@ def test_full_mailbox_is_not_a_full_transaction(start: Start, send: Send, capsys
 
 
 @pytest.mark.parametrize("rule", ["mail message=2: 421 4.3.2 enough", "rcpt message=2: drop", "messages: 1"])
-def test_server_ends_the_connection_between(start: Start, send: Send, rule: str) -> None:
-    """What is left goes over another connection, as long as each of them takes some of it."""
+def test_send_reconnects_when_server_closes_connection_between_transactions(
+    start: Start, send: Send, rule: str
+) -> None:
     sink = start(script=f"recipients: 100\n{rule}")
-    assert send(*at(sink), *PEOPLE) == exits.OK
-    assert reached(sink) == sorted(PEOPLE)
+    assert send(*server_option(sink), *RECIPIENTS) == exits.OK
+    assert delivered_recipients(sink) == sorted(RECIPIENTS)
 
 
 @pytest.mark.parametrize(
-    ("rule", "status", "doubtful", "waiting"),
+    ("rule", "status", "uncertain_count", "unsent_count"),
     [
         ("message message=2: drop", exits.TEMPORARY, 100, 50),
         ("message message=2: 451 4.3.0 later", exits.TEMPORARY, 0, 150),
@@ -343,32 +342,36 @@ def test_server_ends_the_connection_between(start: Start, send: Send, rule: str)
         ("mail message=2: drop\nconnect connection=2-: drop", exits.TEMPORARY, 0, 150),
     ],
 )
-def test_server_dies_in_the_middle(
-    start: Start, send: Send, capsys: pytest.CaptureFixture[str], rule: str, status: int, doubtful: int, waiting: int
+def test_send_reports_unsent_and_uncertain_recipients_after_partial_failure(
+    start: Start,
+    send: Send,
+    capsys: pytest.CaptureFixture[str],
+    rule: str,
+    status: int,
+    uncertain_count: int,
+    unsent_count: int,
 ) -> None:
-    """Who has not got the message is named, and who may have it, so that nobody need get it twice."""
     sink = start(script=f"recipients: 100\n{rule}")
-    assert send(*at(sink), *PEOPLE) == status
-    assert reached(sink) == sorted(PEOPLE[:100])
+    assert send(*server_option(sink), *RECIPIENTS) == status
+    assert delivered_recipients(sink) == sorted(RECIPIENTS[:100])
     *lines, last = capsys.readouterr().err.splitlines()
     assert last == "mtaq send: sent to the other recipients (100)"
-    assert [line.split(": ")[1] for line in lines] == PEOPLE[100:]
-    assert sum(": may have received the message: " in line for line in lines) == doubtful
-    assert sum(": not sent: " in line for line in lines) == waiting
+    assert [line.split(": ")[1] for line in lines] == RECIPIENTS[100:]
+    assert sum(": may have received the message: " in line for line in lines) == uncertain_count
+    assert sum(": not sent: " in line for line in lines) == unsent_count
 
 
-def test_interrupted(start: Start) -> None:
-    """Ctrl-C too leaves nobody in the dark."""
+def test_send_reports_unsent_and_uncertain_recipients_on_ctrl_c(start: Start) -> None:
     sink = start(script="recipients: 2\nmessage message=2: stall")
-    command = [sys.executable, "-m", "mtaq", "send", *at(sink), *PEOPLE[:5]]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as sending:
-        assert sending.stdin is not None
-        sending.stdin.close()
-        sending.stdin = None
+    command = [sys.executable, "-m", "mtaq", "send", *server_option(sink), *RECIPIENTS[:5]]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        assert process.stdin is not None
+        process.stdin.close()
+        process.stdin = None
         wait_until(lambda: sink.log.exists() and "stall" in sink.log.read_text(), "the second message")
-        sending.send_signal(signal.SIGINT)
-        _, errors = sending.communicate(timeout=60)
-    assert sending.returncode == exits.INTERRUPTED
+        process.send_signal(signal.SIGINT)
+        _, errors = process.communicate(timeout=60)
+    assert process.returncode == exits.INTERRUPTED
     assert errors.splitlines() == [
         "mtaq send: p2@x.test: may have received the message: interrupted",
         "mtaq send: p3@x.test: may have received the message: interrupted",
@@ -377,8 +380,9 @@ def test_interrupted(start: Start) -> None:
     ]
 
 
-def test_relay_names_its_limit(send: Send, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Our own reception announces how many recipients it takes, and is not offered more; of large messages fewer."""
+def test_send_respects_advertised_recipient_limit_and_batch_size(
+    send: Send, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     address = f"embedded://{tmp_path}/queue"
     relay = Relay(tmp_path, address, command="receive", smtp_threads=1, smtp_max_recipients=200)
     relay.start()
@@ -387,9 +391,9 @@ def test_relay_names_its_limit(send: Send, tmp_path: Path, monkeypatch: pytest.M
         assert send("--server", f"127.0.0.1:{relay.port}", "-t", message=TO_ALL) == exits.OK
         monkeypatch.setattr(session, "MAX_BATCH_BYTES", 10_000)
         assert send("--server", f"127.0.0.1:{relay.port}", "-t", message=TO_ALL + b"x\n" * 1000) == exits.OK
-        taken = messages(address, "inbox")
-        assert sorted(next(taken)["recipient"] for _ in PEOPLE * 2) == sorted(PEOPLE * 2)
-        taken.close()
+        inbox = messages(address, "inbox")
+        assert sorted(next(inbox)["recipient"] for _ in RECIPIENTS * 2) == sorted(RECIPIENTS * 2)
+        inbox.close()
         assert [event["recipients"] for event in relay.events("message.accepted")] == [200, 50, 100, 100, 50]
     finally:
         relay.cleanup()
@@ -397,8 +401,10 @@ def test_relay_names_its_limit(send: Send, tmp_path: Path, monkeypatch: pytest.M
 
 @pytest.mark.peers
 @pytest.mark.skipif(not can_run_postfix(), reason="Postfix is not installed, or this is not root")
-def test_postfix_limits(send: Send, capsys: pytest.CaptureFixture[str]) -> None:
-    """Postfix ends connections on which too much goes wrong: here more than a few unknown or surplus recipients."""
+def test_send_reaches_all_valid_recipients_despite_postfix_error_limits(
+    send: Send, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Postfix disconnects after a few unknown or excess recipients."""
     settings = (
         "smtpd_recipient_limit = 40\nsmtpd_recipient_overshoot_limit = 5\nsmtpd_hard_error_limit = 5\n"
         "smtpd_error_sleep_time = 0\nsmtpd_client_restrictions = static:HOLD\n"
@@ -409,23 +415,21 @@ def test_postfix_limits(send: Send, capsys: pytest.CaptureFixture[str]) -> None:
         postfix = Postfix(Path(directory), sessions=1, settings=settings)
         postfix.start()
         try:
-            assert send("--server", f"127.0.0.1:{postfix.port}", *PEOPLE) == NO_USER
+            assert send("--server", f"127.0.0.1:{postfix.port}", *RECIPIENTS) == NO_USER
         finally:
             postfix.stop()
     *refused, last = capsys.readouterr().err.splitlines()
-    assert [line.split(": ")[1] for line in refused] == PEOPLE[:20]
+    assert [line.split(": ")[1] for line in refused] == RECIPIENTS[:20]
     assert last.endswith("(230)")
 
 
-def test_nobody_listens(send: Send, capsys: pytest.CaptureFixture[str]) -> None:
-    """Without a server the message may be tried again."""
+def test_send_exits_temporary_failure_when_server_is_down(send: Send, capsys: pytest.CaptureFixture[str]) -> None:
     port = free_port()
     assert send("--server", f"127.0.0.1:{port}", "a@x.test") == exits.TEMPORARY
     assert f"127.0.0.1:{port}" in capsys.readouterr().err
 
 
-def test_server_of_the_configuration(start: Start, send: Send, tmp_path: Path) -> None:
-    """Without --server it is the first plain port of the configuration, on this host."""
+def test_send_defaults_to_smtp_port_from_configuration(start: Start, send: Send, tmp_path: Path) -> None:
     sink = start()
     path = tmp_path / "mtaq.conf"
     path.write_text(f"smtp-port: {sink.port}\n")
@@ -435,14 +439,15 @@ def test_server_of_the_configuration(start: Start, send: Send, tmp_path: Path) -
     assert send("--config", str(path), "a@x.test") == exits.CONFIG
 
 
-def test_configuration_that_its_user_cannot_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It keeps nobody from sending: mail goes to the usual port, and if that fails, the reason is named."""
+def test_send_falls_back_to_port_25_when_configuration_is_unreadable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "mtaq.conf"
     path.write_text("smtp-port: 2525\n")
     path.chmod(0)
     monkeypatch.setattr(send_server, "DEFAULT_PATH", str(path))
     user = os.geteuid()
-    if user == 0:  # who may read everything
+    if user == 0:  # root can read any file
         os.seteuid(65534)
     try:
         server = send_server.resolve_server(argparse.Namespace(server=None, config=None, overrides=()))
@@ -464,13 +469,13 @@ def test_configuration_that_its_user_cannot_read(tmp_path: Path, monkeypatch: py
         (["-x", "a@x.test"], exits.USAGE),
     ],
 )
-def test_mistakes(send: Send, arguments: list[str], status: int) -> None:
-    """Wrong usage and bad addresses are refused before anything is sent."""
+def test_send_rejects_bad_usage_and_invalid_addresses_before_connecting(
+    send: Send, arguments: list[str], status: int
+) -> None:
     assert send(*arguments) == status
 
 
-def test_guide_examples(tmp_path: Path) -> None:
-    """Every command of the guide runs as it stands, and prints what the guide says."""
+def test_documented_send_examples_print_documented_output(tmp_path: Path) -> None:
     port = str(free_port())
     blocks = commands(section("submitting-mail.md", "`mtaq send`").replace("2526", port))
     assert len(blocks) > 3
@@ -481,9 +486,9 @@ def test_guide_examples(tmp_path: Path) -> None:
         ["bash", "-c", f"exec {sink_command}"], cwd=tmp_path, env=environment, stdout=subprocess.PIPE
     )
     try:
-        wait_until(lambda: _listens(int(port)), "the sink of the guide")
+        wait_until(lambda: _is_listening(int(port)), "the sink of the guide")
         for command, output in examples:
-            ran = subprocess.run(
+            result = subprocess.run(
                 ["bash", "-c", command],
                 cwd=tmp_path,
                 env=environment,
@@ -492,14 +497,14 @@ def test_guide_examples(tmp_path: Path) -> None:
                 text=True,
                 timeout=MAX_WAIT_S,
             )
-            assert ran.stdout == output, command
+            assert result.stdout == output, command
     finally:
         sink.terminate()
         sink.communicate(timeout=MAX_WAIT_S)
     assert sink.returncode == exits.OK
 
 
-def _listens(port: int) -> bool:
+def _is_listening(port: int) -> bool:
     try:
         RawSmtpClient(port).close()
     except OSError:

@@ -1,4 +1,4 @@
-"""`mtaq sink` over real sockets: what it takes and keeps, and how it misbehaves when asked to."""
+"""``mtaq sink`` over real sockets: how it stores messages, and its fault injection options."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Start sinks, with faults as on the command line."""
+    """Start sinks. The faults have the syntax of the command-line options."""
     started: list[RunningSink] = []
 
     def start_one(
@@ -47,12 +47,12 @@ def start(tmp_path: Path) -> Iterator[Start]:
         delays: list[str] | None = None,
         percent: float = 100.0,
         certificate: Path | None = None,
-        **more: Any,
+        **options: Any,
     ) -> RunningSink:
         directory = tmp_path / str(len(started))
         directory.mkdir()
         script = "\n".join(expand_shorthand_options(replies or [], drops or [], delays or []))
-        started.append(RunningSink(directory, certificate, percent=percent, **{"script": script, **more}))
+        started.append(RunningSink(directory, certificate, percent=percent, **{"script": script, **options}))
         return started[-1]
 
     yield start_one
@@ -60,16 +60,15 @@ def start(tmp_path: Path) -> Iterator[Start]:
         sink.stop()
 
 
-def opened(wire: RawSmtpClient) -> RawSmtpClient:
-    """Say EHLO, MAIL and RCPT."""
+def send_envelope(wire: RawSmtpClient) -> RawSmtpClient:
+    """Send EHLO, MAIL and RCPT."""
     assert wire.say("EHLO client.test").startswith("250")
     assert wire.say("MAIL FROM:<a@b.test>") == "250 2.1.0 sender ok"
     assert wire.say("RCPT TO:<c@d.test>") == "250 2.1.5 recipient ok"
     return wire
 
 
-def test_message_is_kept(start: Start) -> None:
-    """A message's content is kept byte for byte, and noted with its envelope."""
+def test_sink_stores_content_byte_for_byte_and_logs_envelope(start: Start) -> None:
     sink = start()
     with RawSmtpClient(sink.port) as wire:
         assert wire.greeting.startswith("220 sink.test")
@@ -104,8 +103,7 @@ def test_message_is_kept(start: Start) -> None:
     }
 
 
-def test_files_sort_in_order_of_arrival(start: Start) -> None:
-    """Of several messages on one connection, the names of the files keep the order."""
+def test_sink_file_names_sort_in_order_of_arrival(start: Start) -> None:
     sink = start()
     contents = [b"%d\r\n" % number for number in range(12)]
     with RawSmtpClient(sink.port) as wire:
@@ -117,8 +115,7 @@ def test_files_sort_in_order_of_arrival(start: Start) -> None:
     assert sink.contents() == contents
 
 
-def test_binary_by_bdat(start: Start) -> None:
-    """BDAT with BINARYMIME is kept as it is, NULs and bare line ends included."""
+def test_sink_stores_binary_bdat_content_unchanged(start: Start) -> None:
     sink = start()
     content = bytes(range(256)) * 1000
     with RawSmtpClient(sink.port) as wire:
@@ -131,11 +128,10 @@ def test_binary_by_bdat(start: Start) -> None:
 
 @pytest.mark.parametrize("size", [1, 7, 10_000])
 @pytest.mark.parametrize("faults", [[], ["data=451 never"]])
-def test_pipelined_in_any_pieces(start: Start, faults: list[str], size: int) -> None:
-    """Two transactions in one write, or byte by byte, get the same replies; so they do while commands are watched."""
+def test_sink_handles_pipelined_commands_split_at_any_boundary(start: Start, faults: list[str], size: int) -> None:
     sink = start(replies=faults, percent=0)
-    one = b"MAIL FROM:<a@b.test>\r\nRCPT TO:<c@d.test>\r\nDATA\r\nDATA\r\nEHLO x\r\n..\r\n.\r\n"
-    dialog = b"EHLO client.test\r\n" + one + one + b"QUIT\r\n"
+    transaction = b"MAIL FROM:<a@b.test>\r\nRCPT TO:<c@d.test>\r\nDATA\r\nDATA\r\nEHLO x\r\n..\r\n.\r\n"
+    dialog = b"EHLO client.test\r\n" + transaction + transaction + b"QUIT\r\n"
     with RawSmtpClient(sink.port) as wire:
         for position in range(0, len(dialog), size):
             wire.send(dialog[position : position + size])
@@ -144,8 +140,7 @@ def test_pipelined_in_any_pieces(start: Start, faults: list[str], size: int) -> 
     assert sink.contents() == [b"DATA\r\nEHLO x\r\n.\r\n"] * 2
 
 
-def under_tls(port: int) -> ssl.SSLSocket:
-    """Connect and say STARTTLS."""
+def connect_with_starttls(port: int) -> ssl.SSLSocket:
     context = ssl.create_default_context()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -161,11 +156,10 @@ def under_tls(port: int) -> ssl.SSLSocket:
 
 
 @pytest.mark.parametrize("faults", [[], ["data=451 never"]])
-def test_starttls(start: Start, certificate: Path, faults: list[str]) -> None:
-    """STARTTLS is offered with a certificate, commands sent with the end of the handshake count, TLS is noted."""
+def test_sink_offers_starttls_and_logs_tls_version(start: Start, certificate: Path, faults: list[str]) -> None:
     sink = start(replies=faults, percent=0, certificate=certificate)
     for _ in range(5):
-        with under_tls(sink.port) as secure, secure.makefile("rb") as reader:
+        with connect_with_starttls(sink.port) as secure, secure.makefile("rb") as reader:
             secure.sendall(b"EHLO again.test\r\n")
             lines = [reader.readline()]
             while lines[-1][3:4] == b"-":
@@ -179,8 +173,7 @@ def test_starttls(start: Start, certificate: Path, faults: list[str]) -> None:
     assert sink.notes()[0]["helo"] == "again.test"
 
 
-def test_replies_instead(start: Start) -> None:
-    """Each stage can be refused with a given reply, an enhanced status code and text."""
+def test_sink_reply_option_rejects_at_each_smtp_stage(start: Start) -> None:
     with RawSmtpClient(start(replies=["connect=554 5.7.1 go away"]).port) as wire:
         assert wire.greeting == "554 5.7.1 go away"
         assert wire.reply() == ""
@@ -198,11 +191,11 @@ def test_replies_instead(start: Start) -> None:
         assert wire.say("RCPT TO:<c@d.test>") == "550 5.1.1 unknown"
         assert wire.say("DATA").startswith("554")
     with RawSmtpClient(start(replies=["data=451 4.3.0 later"]).port) as wire:
-        assert opened(wire).say("DATA") == "451 4.3.0 later"
+        assert send_envelope(wire).say("DATA") == "451 4.3.0 later"
         assert wire.say("RSET").startswith("250")
     sink = start(replies=["message=552 5.2.2 full"])
     with RawSmtpClient(sink.port) as wire:
-        assert opened(wire).data(CONTENT) == "552 5.2.2 full"
+        assert send_envelope(wire).data(CONTENT) == "552 5.2.2 full"
     assert sink.contents() == []
     assert sink.notes() == []
 
@@ -218,11 +211,12 @@ def test_replies_instead(start: Start) -> None:
         ("message", ["EHLO a.test", "MAIL FROM:<a@b.test>", "RCPT TO:<c@d.test>", "DATA", "text\r\n."]),
     ],
 )
-def test_dropped_connections(start: Start, stage: str, commands: list[str]) -> None:
-    """A connection ends at the stage that was named, without a reply, and the message is not kept."""
+def test_sink_drop_option_disconnects_at_each_stage_without_storing_message(
+    start: Start, stage: str, commands: list[str]
+) -> None:
     sink = start(drops=[stage])
     with socket.create_connection(("127.0.0.1", sink.port), 30) as sock, sock.makefile("rb") as reader:
-        wanted = [b"220"] + [b"250"] * 3 + [b"354"]
+        expected = [b"220"] + [b"250"] * 3 + [b"354"]
         seen = []
         try:
             for command in [None, *commands]:
@@ -234,12 +228,11 @@ def test_dropped_connections(start: Start, stage: str, commands: list[str]) -> N
                 seen.append(line[:3])
         except ConnectionResetError:
             seen.append(b"")
-        assert seen == [*wanted[: len(commands)], b""]
+        assert seen == [*expected[: len(commands)], b""]
     assert sink.contents() == []
 
 
-def test_delays(start: Start) -> None:
-    """A delayed answer comes, in order, and so does what was pipelined behind it."""
+def test_sink_delay_option_keeps_pipelined_replies_in_order(start: Start) -> None:
     sink = start(delays=[f"{stage}=0.01" for stage in ("connect", "ehlo", "mail", "rcpt", "data", "message")])
     with RawSmtpClient(sink.port) as wire:
         assert wire.greeting.startswith("220")
@@ -250,8 +243,7 @@ def test_delays(start: Start) -> None:
     assert sink.contents() == [b"text\r\n"]
 
 
-def test_percentage(start: Start) -> None:
-    """With 25 per cent every fourth occasion of a stage misbehaves, exactly."""
+def test_sink_percent_option_applies_fault_to_exact_share_of_commands(start: Start) -> None:
     with RawSmtpClient(start(replies=["rcpt=450 busy"], percent=25).port) as wire:
         wire.say("EHLO a.test")
         wire.say("MAIL FROM:<a@b.test>")
@@ -259,23 +251,21 @@ def test_percentage(start: Start) -> None:
     assert codes == ["250", "250", "250", "450"] * 2
 
 
-def test_not_stored_is_not_taken(start: Start) -> None:
-    """When the folder cannot be written, the message is refused for now."""
+def test_sink_replies_451_when_maildir_is_not_writable(start: Start) -> None:
     sink = start()
     with RawSmtpClient(sink.port) as wire:
-        opened(wire)
+        send_envelope(wire)
         for directory in ("tmp", "new", "cur"):
             (sink.directory / "mail" / directory).rmdir()
         assert wire.data(CONTENT).startswith("451")
 
 
-def test_program(tmp_path: Path) -> None:
-    """The program listens, prints a line for each message, and ends with 0 on SIGTERM, telling open sessions."""
+def test_sink_command_prints_each_message_and_exits_cleanly_on_sigterm(tmp_path: Path) -> None:
     sink = Sink(tmp_path)
     sink.start()
     try:
         with RawSmtpClient(sink.port) as wire:
-            opened(wire).data(CONTENT)
+            send_envelope(wire).data(CONTENT)
             assert sink.contents() == [CONTENT]
             assert len(sink.notes()) == 1
             assert sink.stop() == exits.OK
@@ -289,7 +279,7 @@ def test_program(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "status", "words"),
+    ("arguments", "status", "expected_text"),
     [
         (["--reply", "lunch=450"], exits.USAGE, "'lunch' is neither a stage (connect, ehlo, starttls"),
         (["--reply", "mail"], exits.USAGE, "STAGE="),
@@ -307,25 +297,25 @@ def test_program(tmp_path: Path) -> None:
         (["--maildir", "/dev/null/x"], exits.CANNOT_CREATE, "/dev/null"),
     ],
 )
-def test_mistakes(capsys: pytest.CaptureFixture[str], arguments: list[str], status: int, words: str) -> None:
-    """A mistake on the command line, and what cannot be opened, is said in words with the right status."""
+def test_sink_reports_invalid_arguments_with_message_and_exit_status(
+    capsys: pytest.CaptureFixture[str], arguments: list[str], status: int, expected_text: str
+) -> None:
     from mtaq.cli.main import main
 
     assert main(["sink", "--listen", "127.0.0.1:0", *arguments]) == status
-    assert words in capsys.readouterr().err
+    assert expected_text in capsys.readouterr().err
 
 
-def test_closed_standard_output(tmp_path: Path) -> None:
-    """Nobody reading its output any more does not keep it from taking mail."""
-    reading, writing = os.pipe()
+def test_sink_keeps_accepting_mail_after_stdout_is_closed(tmp_path: Path) -> None:
+    read_fd, write_fd = os.pipe()
     command = [sys.executable, "-m", "mtaq", "sink", "--listen", "127.0.0.1:0", "--maildir", str(tmp_path)]
-    process = subprocess.Popen(command, stdout=writing, stderr=subprocess.PIPE, cwd=ROOT)
-    os.close(writing)
+    process = subprocess.Popen(command, stdout=write_fd, stderr=subprocess.PIPE, cwd=ROOT)
+    os.close(write_fd)
     try:
-        with os.fdopen(reading) as output:
+        with os.fdopen(read_fd) as output:
             port = int(output.readline().rpartition(":")[2])
         with RawSmtpClient(port) as wire:
-            assert opened(wire).data(CONTENT).startswith("250")
+            assert send_envelope(wire).data(CONTENT).startswith("250")
         assert len(list((tmp_path / "new").iterdir())) == 1
     finally:
         process.terminate()

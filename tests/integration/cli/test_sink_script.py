@@ -1,4 +1,4 @@
-"""Scripts of `mtaq sink` over real sockets: each word of docs/guide/test-server.md as a client meets it."""
+"""``mtaq sink`` scripts over real sockets: every keyword in docs/guide/test-server.md, as a client sees it."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ def start(tmp_path: Path) -> Iterator[Start]:
     """Start sinks with scripts."""
     started: list[RunningSink] = []
 
-    def start_one(script: str, **more: object) -> RunningSink:
+    def start_one(script: str, **options: object) -> RunningSink:
         directory = tmp_path / str(len(started))
         directory.mkdir()
-        started.append(RunningSink(directory, script=script, log_all=True, **more))  # type: ignore[arg-type]
+        started.append(RunningSink(directory, script=script, log_all=True, **options))  # type: ignore[arg-type]
         return started[-1]
 
     yield start_one
@@ -48,14 +48,14 @@ def start(tmp_path: Path) -> Iterator[Start]:
         sink.stop()
 
 
-def greeted(sink: RunningSink) -> RawSmtpClient:
+def connect_and_ehlo(sink: RunningSink) -> RawSmtpClient:
     wire = RawSmtpClient(sink.port)
     assert wire.say("EHLO client.test").startswith("250")
     return wire
 
 
 def send(wire: RawSmtpClient, to: str = "c@d.test", sender: str = "a@b.test", mail: str = "") -> str:
-    """Send a message; return the first reply that is not positive, or the last."""
+    """Send a message, and return the first negative reply or else the final reply."""
     for line in (f"MAIL FROM:<{sender}>{mail}", f"RCPT TO:<{to}>"):
         answer = wire.say(line)
         if answer[:1] not in "23" or not answer:
@@ -64,21 +64,20 @@ def send(wire: RawSmtpClient, to: str = "c@d.test", sender: str = "a@b.test", ma
     return wire.data(CONTENT)
 
 
-def connection_ends(wire: RawSmtpClient) -> bool:
+def is_disconnected(wire: RawSmtpClient) -> bool:
     try:
         return wire.reply() == ""
     except ConnectionResetError:
         return True
 
 
-def test_a_session_is_logged_from_its_opening_to_its_end(start: Start) -> None:
-    """With all logged, each connection has an id, each line its place and microseconds, each refusal its reply."""
+def test_sink_log_all_records_connection_rejections_messages_and_close(start: Start) -> None:
     sink = start("rcpt to=bad@*: 550 5.1.1 no such user\n")
-    with greeted(sink) as wire:
+    with connect_and_ehlo(sink) as wire:
         assert send(wire, "bad@d.test").startswith("550")
         assert send(wire).startswith("250")
         wire.say("QUIT")
-        assert connection_ends(wire)
+        assert is_disconnected(wire)
     opened, refused, message, closed = sink.lines()
     assert [line["event"] for line in (opened, refused, message, closed)] == ["opened", "refused", "message", "closed"]
     assert len({line["connection"] for line in (opened, refused, message, closed)}) == 1
@@ -92,13 +91,12 @@ def test_a_session_is_logged_from_its_opening_to_its_end(start: Start) -> None:
     assert (closed["how"], closed["messages"]) == ("quit", 2)
 
 
-def test_parameters_are_logged(start: Start) -> None:
-    """SIZE, BODY, SMTPUTF8, RET, ENVID, NOTIFY, ORCPT; REQUIRETLS and AUTH= where they are offered."""
+def test_sink_logs_esmtp_parameters_and_auth_user_but_not_password(start: Start) -> None:
     sink = start("certificate: self-signed\nlogin: ada:secret\n")
-    with greeted(sink) as wire:
+    with connect_and_ehlo(sink) as wire:
         wire.start_tls()
-        announced = wire.say("EHLO client.test")
-        assert {"REQUIRETLS", "DSN", "AUTH PLAIN LOGIN"} <= {line[4:] for line in announced.split("\n")}
+        ehlo_reply = wire.say("EHLO client.test")
+        assert {"REQUIRETLS", "DSN", "AUTH PLAIN LOGIN"} <= {line[4:] for line in ehlo_reply.split("\n")}
         assert wire.say("AUTH PLAIN " + base64.b64encode(b"\0ada\0wrong").decode()).startswith("535")
         assert wire.say("AUTH LOGIN").startswith("334")
         assert wire.say(base64.b64encode(b"ada").decode()).startswith("334")
@@ -120,11 +118,10 @@ def test_parameters_are_logged(start: Start) -> None:
     assert "secret" not in sink.log.read_text()
 
 
-def test_replies_of_many_lines_and_texts_of_receivers(start: Start) -> None:
-    """Lines are separated by a bar; a receiver's text names the client and the recipient."""
+def test_sink_sends_multiline_replies_and_fills_in_provider_reply_templates(start: Start) -> None:
     assert b"{to}" in PROVIDER_REPLIES["apple:unknown"].fault.reply.wire  # caches the template's encoding
     sink = start("mail message=1: 550 5.7.1 one | two\nrcpt to=icloud.com: apple:unknown\nmail message=3: outlook:rate")
-    with greeted(sink) as wire:
+    with connect_and_ehlo(sink) as wire:
         assert wire.say("MAIL FROM:<a@b.test>") == "550-5.7.1 one\n550 5.7.1 two"
         assert send(wire, "x@icloud.com") == "550 5.1.1 <x@icloud.com>: user does not exist"
         assert "[127.0.0.1]" in wire.say("MAIL FROM:<a@b.test>")
@@ -134,8 +131,9 @@ def test_replies_of_many_lines_and_texts_of_receivers(start: Start) -> None:
 @pytest.mark.parametrize(
     "stage", ["connect", "ehlo", "starttls", "mail", "rcpt", "data", "message", "rset", "noop", "quit"]
 )
-def test_a_connection_ends_at_each_stage(start: Start, stage: str, answer: str) -> None:
-    """Without an answer, and nothing is kept."""
+def test_sink_drop_and_reset_rules_disconnect_without_reply_at_each_stage(
+    start: Start, stage: str, answer: str
+) -> None:
     sink = start(f"{stage}: {answer}\n")
     lines = ["EHLO c.test", "STARTTLS"] if stage == "starttls" else [
         "EHLO c.test", "MAIL FROM:<a@b.test>", "RCPT TO:<c@d.test>", "DATA", "x\r\n.", "NOOP", "RSET", "QUIT",
@@ -160,37 +158,35 @@ def test_a_connection_ends_at_each_stage(start: Start, stage: str, answer: str) 
     wait_until(lambda: sink.open == 0, "the connection to be gone")
 
 
-def test_a_reply_and_then_the_end(start: Start) -> None:
-    """``close`` ends the connection behind the answer, right or wrong."""
+def test_sink_close_rule_disconnects_after_reply(start: Start) -> None:
     sink = start("mail: close, ok\n")
-    with greeted(sink) as wire:
+    with connect_and_ehlo(sink) as wire:
         assert wire.say("MAIL FROM:<a@b.test>").startswith("250")
-        assert connection_ends(wire)
+        assert is_disconnected(wire)
 
 
-def test_a_message_that_is_kept_and_not_answered(start: Start) -> None:
-    """``keep`` takes the message, whatever is said about it: what a lost answer to the final dot looks like."""
+def test_sink_keep_rule_stores_message_despite_rejection_or_disconnect(start: Start) -> None:
+    """This simulates a lost reply to the final dot."""
     sink = start("message message=1: keep, 451 4.3.0 so it seems\nmessage message=2: keep, ok\nmessage: keep, drop\n")
-    with greeted(sink) as wire:
+    with connect_and_ehlo(sink) as wire:
         assert send(wire) == "451 4.3.0 so it seems"
         assert send(wire).startswith("250")
         for line in ("MAIL FROM:<a@b.test>", "RCPT TO:<c@d.test>", "DATA"):
             wire.say(line)
         wire.send(b"x\r\n.\r\n")
-        assert connection_ends(wire)
+        assert is_disconnected(wire)
     assert sink.contents() == [CONTENT, CONTENT, b"x\r\n"]
 
 
-def test_the_middle_of_content(start: Start) -> None:
-    """``after`` counts octets of content, by DATA and over chunks of BDAT."""
+def test_sink_after_rule_triggers_midway_through_data_and_bdat(start: Start) -> None:
     sink = start("content message=1: after 1000, 552 5.3.4 enough\ncontent: after 1000, drop\n")
-    with greeted(sink) as wire:
+    with connect_and_ehlo(sink) as wire:
         for line in ("MAIL FROM:<a@b.test>", "RCPT TO:<c@d.test>", "DATA"):
             wire.say(line)
         wire.send(b"x" * 900)
         wire.send(b"x" * 200)
         assert wire.reply() == "552 5.3.4 enough"
-    with greeted(sink) as wire:
+    with connect_and_ehlo(sink) as wire:
         wire.say("MAIL FROM:<a@b.test>")
         wire.say("RSET")
         wire.say("MAIL FROM:<a@b.test>")
@@ -198,23 +194,21 @@ def test_the_middle_of_content(start: Start) -> None:
         wire.send(b"BDAT 600\r\n" + b"x" * 600)
         assert wire.reply().startswith("250")
         wire.send(b"BDAT 600 LAST\r\n" + b"x" * 500)
-        assert connection_ends(wire)
+        assert is_disconnected(wire)
     assert sink.contents() == []
 
 
-def test_short_content_is_not_met_by_the_fault_of_long_content(start: Start) -> None:
-    """Commands pipelined behind the final dot are commands."""
+def test_sink_after_rule_ignores_short_content_and_following_pipelined_commands(start: Start) -> None:
     sink = start("content: after 1000, drop\ncontent: read 100000\n")
-    with greeted(sink) as wire:
+    with connect_and_ehlo(sink) as wire:
         wire.send(b"MAIL FROM:<a@b.test>\r\nRCPT TO:<c@d.test>\r\nDATA\r\nx\r\n.\r\nNOOP\r\nMAIL FROM:<a@b.test>\r\n")
         assert [wire.reply()[:3] for _ in range(6)] == ["250", "250", "354", "250", "250", "250"]
     assert sink.contents() == [b"x\r\n"]
 
 
-def test_slow_answers_and_slow_reading(start: Start) -> None:
-    """Octet by octet, later, and content at so many octets a second: everything arrives all the same."""
+def test_sink_pace_wait_and_read_rules_still_accept_message(start: Start) -> None:
     sink = start("ehlo: pace 0.001, ok\nmail: wait 0.01, pace 0.001, 250 slow\ncontent: read 1000000\n")
-    with greeted(sink) as wire:
+    with connect_and_ehlo(sink) as wire:
         wire.send(b"MAIL FROM:<a@b.test>\r\nRCPT TO:<c@d.test>\r\n")
         assert [wire.reply(), wire.reply()[:3]] == ["250 slow", "250"]
         assert wire.data(b"x" * 900 + b"\r\n").startswith("250")
@@ -222,7 +216,7 @@ def test_slow_answers_and_slow_reading(start: Start) -> None:
 
 
 @pytest.mark.parametrize(
-    ("act", "begins"),
+    ("action", "expected_prefix"),
     [
         ("noise", bytes(range(256))),
         ("nul", b"\0" * 1000 + b"\r\n"),
@@ -232,16 +226,16 @@ def test_slow_answers_and_slow_reading(start: Start) -> None:
         ("plaintext", b"220 2.0.0 this is in clear\r\n"),
     ],
 )
-def test_garbage(start: Start, act: str, begins: bytes) -> None:
-    """What is no SMTP is said in place of the greeting, nothing follows it, and the connection can be closed."""
-    sink = start(f"connect: {act}\n")
+def test_sink_garbage_rules_replace_greeting_with_invalid_smtp(
+    start: Start, action: str, expected_prefix: bytes
+) -> None:
+    sink = start(f"connect: {action}\n")
     with socket.create_connection(("127.0.0.1", sink.port), 30) as sock, sock.makefile("rb") as reader:
-        assert reader.read(len(begins)) == begins
+        assert reader.read(len(expected_prefix)) == expected_prefix
     wait_until(lambda: sink.open == 0, "the sink to notice")
 
 
-def test_silence_ends_with_the_client(start: Start) -> None:
-    """A stalled session says nothing, and is gone when the client is."""
+def test_sink_stall_rule_holds_connection_until_client_disconnects(start: Start) -> None:
     sink = start("ehlo: stall\n")
     with RawSmtpClient(sink.port) as wire:
         wire.send(b"EHLO x\r\n")
@@ -251,34 +245,32 @@ def test_silence_ends_with_the_client(start: Start) -> None:
     assert sink.lines("closed")[0]["how"] == "stall"
 
 
-def test_replies_that_nobody_asked_for(start: Start) -> None:
-    """Behind the right answer, and between transactions; 421 then ends the connection."""
+def test_sink_unasked_and_idle_rules_send_unsolicited_replies(start: Start) -> None:
     sink = start("noop: unasked\nidle message=1: 250 2.0.0 still here\nidle message=2: wait 0.01, 421 4.4.2 bye\n")
-    with greeted(sink) as wire:
+    with connect_and_ehlo(sink) as wire:
         assert wire.say("NOOP").startswith("250")
         assert [wire.reply(), wire.reply()] == ["250 2.0.0 nobody asked for this", "250 2.0.0 nor for this"]
         assert send(wire).startswith("250")
         assert wire.reply() == "250 2.0.0 still here"
         assert send(wire).startswith("250")
         assert wire.reply() == "421 4.4.2 bye"
-        assert connection_ends(wire)
+        assert is_disconnected(wire)
 
 
-def test_421_ends_the_connection_at_every_command(start: Start) -> None:
+def test_sink_closes_connection_after_421_reply_to_any_command(start: Start) -> None:
     """RFC 5321 §3.8."""
     for stage, lines in {"ehlo": ["EHLO x"], "noop": ["NOOP"], "rset": ["RSET"], "auth": ["AUTH PLAIN"]}.items():
         with RawSmtpClient(start(f"{stage}: 421 4.3.2 going\n").port) as wire:
             assert wire.say(lines[0]) == "421 4.3.2 going"
-            assert connection_ends(wire)
+            assert is_disconnected(wire)
 
 
-def test_extensions_are_switched_off(start: Start) -> None:
-    """Neither announced nor known; without PIPELINING clients have to wait, without EHLO there is HELO."""
+def test_sink_without_setting_disables_extensions_and_ehlo(start: Start) -> None:
     sink = start("without: PIPELINING, CHUNKING, DSN\nsize: 1000\n")
-    with greeted(sink) as wire:
-        announced = wire.say("EHLO x")
-        assert "SIZE 1000" in announced
-        assert not {"PIPELINING", "CHUNKING", "DSN", "BINARYMIME"} & set(announced.split())
+    with connect_and_ehlo(sink) as wire:
+        ehlo_reply = wire.say("EHLO x")
+        assert "SIZE 1000" in ehlo_reply
+        assert not {"PIPELINING", "CHUNKING", "DSN", "BINARYMIME"} & set(ehlo_reply.split())
         assert wire.say("MAIL FROM:<a@b.test> RET=HDRS").startswith("555")
         assert wire.say("MAIL FROM:<a@b.test> SIZE=1001").startswith("552")
         assert wire.say("BDAT 0 LAST").startswith("500")
@@ -292,16 +284,15 @@ def test_extensions_are_switched_off(start: Start) -> None:
         assert send(wire).startswith("250")
 
 
-def test_limits_of_the_sink_itself(start: Start) -> None:
-    """Connections of a client, messages on a connection and in a minute; the log proves each refusal."""
+def test_sink_enforces_and_logs_connection_message_and_rate_limits(start: Start) -> None:
     sink = start("connections: 1\nmessages: 2\nrate: 3\n")
-    with greeted(sink) as wire:
+    with connect_and_ehlo(sink) as wire:
         assert RawSmtpClient(sink.port).greeting.startswith("421")
         assert [send(wire)[:3] for _ in range(2)] == ["250", "250"]
         assert wire.say("MAIL FROM:<a@b.test>").startswith("421")
-        assert connection_ends(wire)
+        assert is_disconnected(wire)
     wait_until(lambda: sink.open == 0, "the connection to be gone")
-    with greeted(sink) as wire:
+    with connect_and_ehlo(sink) as wire:
         assert [send(wire)[:3] for _ in range(2)] == ["250", "451"]
     assert Counter(line["stage"] for line in sink.lines("refused")) == {"connect": 1, "mail": 2}
 
@@ -310,7 +301,7 @@ def test_limits_of_the_sink_itself(start: Start) -> None:
 
 
 def handshake(sink: RunningSink, directory: Path, *, maximum: ssl.TLSVersion | None = None) -> ssl.SSLSocket:
-    """Say STARTTLS and shake hands as a client that trusts the sink's authority."""
+    """Negotiate STARTTLS as a client that trusts the sink's CA."""
     sink.authority.write(directory / "ca.pem")
     context = ssl.create_default_context(cafile=str(directory / "ca.pem"))
     if maximum is not None:
@@ -327,7 +318,7 @@ def handshake(sink: RunningSink, directory: Path, *, maximum: ssl.TLSVersion | N
 
 
 @pytest.mark.parametrize(
-    ("kind", "complaint"),
+    ("kind", "expected_error"),
     [
         ("good", ""),
         ("wrong-name", "Hostname mismatch"),
@@ -335,19 +326,19 @@ def handshake(sink: RunningSink, directory: Path, *, maximum: ssl.TLSVersion | N
         ("self-signed", "self-signed certificate"),
     ],
 )
-def test_certificates(start: Start, tmp_path: Path, kind: str, complaint: str) -> None:
-    """Each is as bad as its name says, and the good one satisfies a client that trusts the authority."""
+def test_sink_presents_valid_or_deliberately_broken_certificate(
+    start: Start, tmp_path: Path, kind: str, expected_error: str
+) -> None:
     sink = start(f"certificate: {kind}\n")
-    if not complaint:
+    if not expected_error:
         with handshake(sink, tmp_path) as secure:
             assert secure.version() == "TLSv1.3"
         return
-    with pytest.raises(ssl.SSLCertVerificationError, match=complaint):
+    with pytest.raises(ssl.SSLCertVerificationError, match=expected_error):
         handshake(sink, tmp_path)
 
 
-def test_versions_of_tls(start: Start, tmp_path: Path) -> None:
-    """A floor and a ceiling."""
+def test_sink_enforces_minimum_and_maximum_tls_version(start: Start, tmp_path: Path) -> None:
     with handshake(start("certificate: good\ntls-max: 1.2\n"), tmp_path) as secure:
         assert secure.version() == "TLSv1.2"
     with pytest.raises((ssl.SSLError, ConnectionError)):
@@ -355,22 +346,20 @@ def test_versions_of_tls(start: Start, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("answer", ["drop", "reset", "plaintext", "noise", "454 4.7.0 no"])
-def test_handshakes_that_break(start: Start, tmp_path: Path, answer: str) -> None:
-    """A rule about the handshake offers STARTTLS by itself."""
+def test_sink_handshake_rule_breaks_tls_handshake(start: Start, tmp_path: Path, answer: str) -> None:
+    """Such a rule also makes the sink offer STARTTLS."""
     with pytest.raises((ssl.SSLError, ConnectionError)):
         handshake(start(f"handshake: {answer}\n"), tmp_path)
 
 
-def test_starttls_refused(start: Start) -> None:
-    """The session goes on in clear."""
-    with greeted(start("starttls: 454 4.7.0 TLS not available\n")) as wire:
+def test_sink_session_continues_in_plaintext_after_rejected_starttls(start: Start) -> None:
+    with connect_and_ehlo(start("starttls: 454 4.7.0 TLS not available\n")) as wire:
         assert wire.say("STARTTLS") == "454 4.7.0 TLS not available"
         assert send(wire).startswith("250")
 
 
 @pytest.mark.parametrize("script", ["", "mail 0%: drop\n"])
-def test_commands_under_tls(start: Start, tmp_path: Path, script: str) -> None:
-    """Commands and large content go through TLS of both kinds of connections."""
+def test_sink_accepts_large_pipelined_message_over_tls(start: Start, tmp_path: Path, script: str) -> None:
     sink = start("certificate: good\n" + script)
     with handshake(sink, tmp_path) as secure, secure.makefile("rb") as reader:
         secure.sendall(b"EHLO c.test\r\nMAIL FROM:<a@b.test>\r\nRCPT TO:<c@d.test>\r\nDATA\r\n")
@@ -382,8 +371,9 @@ def test_commands_under_tls(start: Start, tmp_path: Path, script: str) -> None:
 
 @pytest.mark.parametrize("script", ["certificate: good\n", "mail 0%: drop\n", "handshake: drop\n"])
 @pytest.mark.parametrize("log_all", [False, True])
-def test_implicit_tls(tmp_path: Path, script: str, log_all: bool) -> None:
-    """TLS from the first byte; a fault of the handshake comes before anything else."""
+def test_sink_implicit_tls_greets_after_handshake_unless_handshake_fault_is_set(
+    tmp_path: Path, script: str, log_all: bool
+) -> None:
     sink = RunningSink(tmp_path, script=script, implicit_tls=True, log_all=log_all)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -401,7 +391,7 @@ def test_implicit_tls(tmp_path: Path, script: str, log_all: bool) -> None:
         sink.stop()
 
 
-# The program
+# The command line
 
 
 @pytest.mark.parametrize(
@@ -417,10 +407,10 @@ def test_implicit_tls(tmp_path: Path, script: str, log_all: bool) -> None:
         (["--ca", "/nonexistent/ca.pem"], exits.CANNOT_CREATE, "/nonexistent/ca.pem"),
     ],
 )
-def test_mistakes(
+def test_sink_reports_invalid_rules_and_scripts_with_exit_status(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], status: int, words: str
 ) -> None:
-    """What is wrong on the command line is 64, what is wrong in a file is 78, and every line of it is named."""
+    """Usage errors exit with 64. Script errors exit with 78, and every invalid line is reported."""
     script = tmp_path / "trial.sink"
     script.write_text("mail: drop\nsupper: drop\nrcpt: maybe\n")
     assert main(["sink", "--listen", "127.0.0.1:0", *(each.format(script=script) for each in arguments)]) == status
@@ -433,8 +423,7 @@ GUIDE = ROOT / "docs" / "guide" / "test-server.md"
 
 
 @pytest.mark.peers("jq")
-def test_guide_examples(tmp_path: Path) -> None:
-    """Every command of the guide runs as it stands, and prints what the guide says."""
+def test_documented_sink_examples_print_documented_output(tmp_path: Path) -> None:
     port = str(free_port())
     text = GUIDE.read_text().replace("2526", port)
     (tmp_path / "trial.sink").write_text(re.findall(r"```text\n(# trial\.sink\n.*?)```", text, re.DOTALL)[0])
@@ -450,9 +439,9 @@ def test_guide_examples(tmp_path: Path) -> None:
                 assert running.wait(60) == exits.OK
             if command:
                 running = subprocess.Popen(["bash", "-c", f"exec {command}"], cwd=tmp_path, env=environment)
-                wait_until(lambda: listens(int(port)), command)
+                wait_until(lambda: is_listening(int(port)), command)
             continue
-        ran = subprocess.run(
+        result = subprocess.run(
             ["bash", "-c", f"exec 2>&1\n{command}"],
             cwd=tmp_path,
             env=environment,
@@ -460,10 +449,10 @@ def test_guide_examples(tmp_path: Path) -> None:
             text=True,
             timeout=MAX_WAIT_S,
         )
-        assert ran.stdout == output, command
+        assert result.stdout == output, command
 
 
-def listens(port: int) -> bool:
+def is_listening(port: int) -> bool:
     try:
         socket.create_connection(("127.0.0.2", port), 1).close()
     except OSError:
@@ -471,8 +460,7 @@ def listens(port: int) -> bool:
     return True
 
 
-def test_every_word_is_in_the_guide() -> None:
-    """Nothing that a script can say is missing in its page."""
+def test_every_sink_script_keyword_is_documented() -> None:
     text = GUIDE.read_text()
     words = {*STAGES, *GARBAGE, *SETTINGS, *CERTIFICATES, *MODIFIERS, *(f"{name}=" for name in CONDITIONS)}
     assert [word for word in words if f"`{word}" not in text] == []

@@ -129,7 +129,7 @@ def ids(messages):
         on_rabbitmq("classic", "tasks"),
     ],
 )
-async def test_poison_message_is_dead_lettered_within_ten_restarts(request, tmp_path, kind, style):
+async def test_message_that_crashes_script_is_dead_lettered_within_ten_restarts(request, tmp_path, kind, style):
     async with open_queues(request, tmp_path, kind) as queues:
         await queues.put("inbox", [mail(number, poison=number == 12) for number in range(21)])
         forwarded, dead = Inbox(ack=True), Inbox(ack=True)
@@ -159,7 +159,7 @@ async def test_poison_message_is_dead_lettered_within_ten_restarts(request, tmp_
         on_rabbitmq("quorum", "blocking", "queues.stop_on_signals()"),
     ],
 )
-async def test_sigterm_on_the_last_try_clears_the_count(request, tmp_path, kind, style, setup):
+async def test_sigterm_on_last_attempt_clears_crash_count_of_message(request, tmp_path, kind, style, setup):
     async with open_queues(request, tmp_path, kind) as queues:
         await put(queues, mail(1, hang=1000), {CRASHES_HEADER: MAX_CRASHES - 1})
         async with running(queues, style, setup) as process, asyncio.timeout(MAX_WAIT_S):
@@ -171,7 +171,7 @@ async def test_sigterm_on_the_last_try_clears_the_count(request, tmp_path, kind,
 
 
 @pytest.mark.parametrize("kind", ["embedded", on_rabbitmq("quorum"), on_rabbitmq("classic")])
-async def test_orderly_restarts_dead_letter_nothing(request, tmp_path, kind):
+async def test_graceful_script_restarts_do_not_dead_letter_messages(request, tmp_path, kind):
     async with open_queues(request, tmp_path, kind) as queues:
         await queues.put("inbox", [mail(1), mail(2)])
         inbox, dead = queues.names["inbox"], queues.names["dead"]
@@ -198,7 +198,7 @@ async def test_script_that_exits_after_each_message_dead_letters_nothing(request
                 message.ack()
 
 
-async def test_script_that_acknowledges_in_groups_is_not_stalled(request, tmp_path, monkeypatch):
+async def test_script_that_acks_in_groups_is_not_stalled_by_crash_isolation(request, tmp_path, monkeypatch):
     monkeypatch.setattr(isolation, "MAX_WAIT_S", 0.05)
     async with open_queues(request, tmp_path, "embedded") as queues:
         for number in range(3):
@@ -212,7 +212,7 @@ async def test_script_that_acknowledges_in_groups_is_not_stalled(request, tmp_pa
 
 @pytest.mark.parametrize("kind", ["embedded", on_rabbitmq("quorum")])
 @pytest.mark.parametrize("style", ["sync", "blocking"])
-async def test_relay_sees_what_a_hung_script_holds(request, tmp_path, kind, style):
+async def test_queue_inspection_shows_messages_held_by_hung_script(request, tmp_path, kind, style):
     async with open_queues(request, tmp_path, kind) as queues:
         inbox = queues.names["inbox"]
 

@@ -25,8 +25,9 @@ async def diagnose(relay: Relay) -> list[Finding]:
 
 
 @pytest.mark.parametrize("broker", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
-def test_separate_volumes_are_reported(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    """Both the log and doctor name the other process and what differs."""
+def test_processes_with_different_database_or_store_are_reported_in_log_and_doctor(
+    broker: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
     address = f"embedded://{tmp_path}/queue" if broker == "embedded" else request.getfixturevalue("rabbitmq").address
     names = {
         key: uuid.uuid4().hex for key in ("rabbitmq_inbox", "rabbitmq_outbox", "rabbitmq_dead", "cluster_exchange")
@@ -55,7 +56,7 @@ def test_separate_volumes_are_reported(broker: str, tmp_path: Path, request: pyt
         assert ["deliver on two" in error.text for error in errors] == [True, True]
 
 
-def test_independent_relays_and_unknown_ids_are_no_mismatch() -> None:
+def test_no_peer_mismatch_for_separate_queues_or_unknown_database_id() -> None:
     """Relays with their own queues may share a broker, and an outage proves nothing."""
     own = Peer("one", "deliver", "inbox", "outbox", database="a", store="a")
     assert own.mismatched_keys(own._replace(store="b")) == ["storage-address"]
@@ -63,7 +64,7 @@ def test_independent_relays_and_unknown_ids_are_no_mismatch() -> None:
     assert own.mismatched_keys(own._replace(database="")) == []
 
 
-def test_hosts_with_one_server_id_are_reported(tmp_path: Path, postgresql: PostgresServer) -> None:
+def test_hosts_with_same_server_id_are_reported(tmp_path: Path, postgresql: PostgresServer) -> None:
     """The second host finds the first one's announcement when it starts."""
     database = postgresql.create_database()
     with ExitStack() as stack:
@@ -78,7 +79,7 @@ def test_hosts_with_one_server_id_are_reported(tmp_path: Path, postgresql: Postg
         wait_until(lambda: any(relay.events("cluster.duplicate_id") for relay in relays), "the warning")
 
 
-def test_only_another_instance_with_the_same_role_is_a_duplicate() -> None:
+def test_server_id_is_duplicate_only_for_another_instance_with_same_role() -> None:
     """The announcement of an older release has no instance ID."""
     own = Peer("one", "deliver", "inbox", "outbox", database="a", store="a", instance="1")
     other = own._replace(instance="2")
@@ -90,8 +91,7 @@ def test_only_another_instance_with_the_same_role_is_a_duplicate() -> None:
     assert not any(map(own.has_same_name, [*harmless, other._replace(inbox="in2", outbox="out2")]))
 
 
-def test_postgresql_id_does_not_depend_on_the_address(postgresql: PostgresServer) -> None:
-    """Two addresses of one database give one ID, and another database gives another."""
+def test_postgresql_database_id_does_not_depend_on_connection_url(postgresql: PostgresServer) -> None:
     address, other = postgresql.create_database(), postgresql.create_database()
     assert read_database_id(address) == read_database_id(address.replace("postgresql:", "postgres:"))
     assert read_database_id(address) != read_database_id(other)

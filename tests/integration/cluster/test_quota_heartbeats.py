@@ -49,7 +49,7 @@ async def skip_ten_minutes(host, link):
     host._heartbeats.heard_at -= GONE_AFTER_S + 1
 
 
-async def test_a_host_that_is_cut_off_keeps_its_share(cluster):
+async def test_host_cut_off_from_database_keeps_its_quota_share_through_heartbeats(cluster):
     (connected, cut_off), links = cluster
     links[1].cut()
     assert await count_accepted(cut_off) == 7
@@ -61,7 +61,7 @@ async def test_a_host_that_is_cut_off_keeps_its_share(cluster):
         assert await count_accepted(connected) == 15
 
 
-async def test_a_dead_host_loses_its_share(cluster):
+async def test_quota_share_of_dead_host_goes_to_surviving_host(cluster):
     (connected, _), links = cluster
     await skip_ten_minutes(connected, links[0])
     await sync(connected)
@@ -69,7 +69,7 @@ async def test_a_dead_host_loses_its_share(cluster):
         assert await count_accepted(connected) == 30
 
 
-async def test_a_host_that_may_be_presumed_dead_has_no_share_until_it_syncs(cluster):
+async def test_host_with_expired_quota_share_accepts_nothing_until_it_syncs(cluster):
     (connected, cut_off), links = cluster
     cut_off._heartbeats.contact_at -= SHARE_TTL_S
     links[1].cut()

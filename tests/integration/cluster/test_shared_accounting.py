@@ -75,7 +75,7 @@ def post(site, path, body, headers=None):
             return error.code, error.read()
 
 
-def test_a_key_is_sent_once(sites):
+def test_idempotency_key_is_enforced_across_hosts(sites):
     for site in sites:
         assert site.send("free", "x-mq-idempotency-key: invoice\nSubject: keyed") == 250
     wait_until(lambda: any(site.relay.events("delivery.failed") for site in sites), "the duplicate to fail")
@@ -83,14 +83,14 @@ def test_a_key_is_sent_once(sites):
     assert len(sent) == 1
 
 
-def test_an_api_request_is_replayed_by_the_other_console(sites):
+def test_api_request_with_same_idempotency_key_gets_same_response_from_other_host(sites):
     headers = {"Content-Type": "application/json", "Authorization": "Bearer mtaq_free", "Idempotency-Key": "a"}
     first, second = (post(site, "/api/v1/inject", json.dumps(MAIL).encode(), headers) for site in sites)
     assert first[0] == 202
     assert second == first
 
 
-def test_quotas_and_their_usage_cover_both_hosts(sites):
+def test_sender_quotas_and_usage_are_shared_across_hosts(sites):
     a, b = sites
     assert [site.send("limited", "Subject: counted") for site in (a, b, a)] == [250] * 3
     with b.session("limited") as client:
@@ -101,7 +101,7 @@ def test_quotas_and_their_usage_cover_both_hosts(sites):
     assert {row["account"]: row["last-day"] for row in usage} == {"token metered": 3, "user limited": 3}
 
 
-def test_failed_logins_cover_both_hosts(sites):
+def test_failed_login_limits_are_shared_across_hosts(sites):
     def log_in(site):
         with smtplib.SMTP("127.0.0.1", site.relay.port, timeout=60) as client:
             client.starttls()

@@ -22,7 +22,7 @@ def make_message(id, **properties):
     return {"message-id": id, "envelope": "ada@example.org", "recipient": "ann@example.com", "mime": mime} | properties
 
 
-def test_one_history_for_a_console_a_delivery_host_and_a_host_without_a_relay(tmp_path, rabbitmq, postgresql):
+def test_console_trace_tail_and_cancel_cover_mail_delivered_by_another_host(tmp_path, rabbitmq, postgresql):
     sink, www_port, outbox = Sink(tmp_path), free_port(), unique_name("outbox")
     common = {
         "database_address": postgresql.create_database(), "cluster_exchange": unique_name("cluster"),
@@ -36,7 +36,7 @@ def test_one_history_for_a_console_a_delivery_host_and_a_host_without_a_relay(tm
         host.write_configuration()
         return host
 
-    def ask(path):
+    def get_api(path):
         with contextlib.suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{www_port}/api/v1/{path}") as file:
             return json.load(file)
         return {}
@@ -46,10 +46,10 @@ def test_one_history_for_a_console_a_delivery_host_and_a_host_without_a_relay(tm
             await queues.publish(outbox, message)
 
     def statuses():
-        return sorted((row["id"], row["status"]) for row in ask("messages").get("rows", ()))
+        return sorted((row["id"], row["status"]) for row in get_api("messages").get("rows", ()))
 
     def list_hosts():
-        return [instance["name"] for instance in ask("frame").get("instances", ())]
+        return [instance["name"] for instance in get_api("frame").get("instances", ())]
 
     def run_command(*arguments):
         result = run_cli(*arguments, "--config", str(laptop.configuration))
@@ -72,7 +72,7 @@ def test_one_history_for_a_console_a_delivery_host_and_a_host_without_a_relay(tm
         wait_until(lambda: statuses() == [("later", "scheduled"), ("now", "delivered")], "both messages")
         [trace] = json.loads(run_command("trace", "--json", "id:now"))["stories"]
         assert [step["event"] for step in trace["steps"]] == ["message.injected", "delivery.delivered"]
-        assert ask("messages/now/attempts/1/dialogue")["lines"]
+        assert get_api("messages/now/attempts/1/dialogue")["lines"]
 
         # A search by time cannot be answered from the queues.
         assert json.loads(run_command("cancel", "--json", "--yes", "tag:spring", "since:1h"))["cancelled"] == 1
@@ -83,14 +83,14 @@ def test_one_history_for_a_console_a_delivery_host_and_a_host_without_a_relay(tm
         asyncio.run(publish(make_message("urgent")))
         wait_until(lambda: len(sink.notes()) == 2, "the last delivery")
         assert sender.stop() == 0
-        wait_until(lambda: ask("frame")["instances"] == [], "the stopped host to leave the list")
+        wait_until(lambda: get_api("frame")["instances"] == [], "the stopped host to leave the list")
         wait_until(lambda: ("urgent", "delivered") in statuses(), "the stopped host's last lines")
-        wait_until(lambda: ask("sites/127.0.0.1").get("hour", {}).get("delivered") == 2, "the last counts")
+        wait_until(lambda: get_api("sites/127.0.0.1").get("hour", {}).get("delivered") == 2, "the last counts")
     assert not [event for host in (console, sender) for event in host.events() if event.get("level") == "error"]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_a_trace_by_root_leaves_files_that_the_relay_can_write(postgresql):
+def test_trace_run_as_root_leaves_history_files_owned_by_relay_user(postgresql):
     with tempfile.TemporaryDirectory() as directory:
         owner = pwd.getpwnam("nobody")
         os.chown(directory, owner.pw_uid, owner.pw_gid)

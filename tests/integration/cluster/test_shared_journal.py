@@ -146,7 +146,7 @@ class Host:
         await until(lambda: not self.database.is_available)
 
     async def kill(self) -> None:
-        """Stop without telling anyone, and let the lease run out."""
+        """Stop without notifying other hosts, and expire the lease."""
         self.link.cut()
         self.can_broadcast = False
         await self.stack.aclose()
@@ -221,7 +221,7 @@ STALLED = Script(stall=frozenset({"content"}))
 
 
 @pytest.mark.compiled
-async def test_after_a_kill_only_the_message_past_its_final_dot_is_repeated_and_logged(cluster):
+async def test_after_host_kill_only_message_past_final_dot_is_resent_and_logged_uncertain(cluster):
     cluster.mx.scripts = [Script(close_after=frozenset({"content"})), STALLED, Script()]
     dying, survivor = await cluster.add("a", delivery_connections_per_site=1), await cluster.add("b")
     await dying.deliver("sent")
@@ -236,7 +236,7 @@ async def test_after_a_kill_only_the_message_past_its_final_dot_is_repeated_and_
     assert await survivor.local.list_entries(since=0, after=None, limit=1) == []
 
 
-async def test_a_message_killed_before_its_content_is_not_logged(cluster):
+async def test_delivery_killed_before_data_is_not_logged_as_uncertain(cluster):
     cluster.mx.scripts = [Script(stall=frozenset({"RCPT"})), Script()]
     dying, survivor = await cluster.add("a"), await cluster.add("b")
     dying.consume("bob")
@@ -246,7 +246,7 @@ async def test_a_message_killed_before_its_content_is_not_logged(cluster):
     assert (cluster.received, survivor.uncertain) == ({"bob": 1}, [])
 
 
-async def test_every_recipient_of_an_interrupted_combined_transaction_is_logged(cluster):
+async def test_every_recipient_of_interrupted_transaction_is_logged_as_uncertain(cluster):
     cluster.mx.scripts = [STALLED, Script()]
     dying, survivor = await cluster.add("a", delivery_max_recipients=3), await cluster.add("b")
     names = ["x", "yy", "zzz"]
@@ -259,7 +259,7 @@ async def test_every_recipient_of_an_interrupted_combined_transaction_is_logged(
     assert survivor.uncertain == [(name, "interrupted") for name in names]
 
 
-async def test_the_results_of_a_killed_process_are_published_without_sending_again(cluster):
+async def test_surviving_host_publishes_result_of_killed_host_without_resending(cluster):
     cluster.mx.scripts = [Script(replies={"content": "250 2.0.0 reçu \\ 100%\r\n".encode()})]
     dying, survivor = await cluster.add("a"), await cluster.add("b")
     dying.harness.queues.down = True
@@ -275,7 +275,7 @@ async def test_the_results_of_a_killed_process_are_published_without_sending_aga
 
 
 @pytest.mark.compiled
-async def test_a_redelivery_waits_for_the_live_owner(cluster):
+async def test_redelivered_message_waits_while_another_live_host_is_sending_it(cluster):
     owner, other = await cluster.add("a"), await cluster.add("b")
     cluster.mx.gate.clear()
     original = owner.consume("bob")
@@ -289,7 +289,7 @@ async def test_a_redelivery_waits_for_the_live_owner(cluster):
     assert (len(owner.harness.queues.stored["success"]), dict(other.harness.queues.stored)) == (1, {})
 
 
-async def test_a_transaction_cut_off_by_shutdown_is_logged_by_the_next_host(cluster):
+async def test_transaction_interrupted_by_shutdown_is_logged_as_uncertain_by_next_host(cluster):
     cluster.mx.scripts = [STALLED, Script()]
     owner, other = await cluster.add("a"), await cluster.add("b")
     owner.consume("bob")
@@ -299,7 +299,7 @@ async def test_a_transaction_cut_off_by_shutdown_is_logged_by_the_next_host(clus
     assert other.uncertain == [("bob", "interrupted")]
 
 
-async def test_waiting_messages_that_the_broker_took_back_are_dropped(cluster):
+async def test_unsent_message_is_released_when_broker_takes_it_back(cluster):
     cluster.mx.scripts = [Script(stall=frozenset({"banner"}))]
     consumed = (await cluster.add("a")).consume("bob")
     await until(lambda: cluster.mx.dialogs)
@@ -308,7 +308,7 @@ async def test_waiting_messages_that_the_broker_took_back_are_dropped(cluster):
 
 
 @pytest.mark.parametrize("script", [Script(), Script(replies={"RCPT": b"450 4.2.0 later\r\n"})])
-async def test_an_unflagged_copy_is_neither_sent_nor_retried(cluster, script):
+async def test_duplicate_without_redelivered_flag_is_neither_sent_nor_retried(cluster, script):
     """A first delivery skips the lookup, so only the conditional write can stop it."""
     cluster.mx.scripts = [Script(), script]
     first, second = await cluster.add("a"), await cluster.add("b")
@@ -318,7 +318,7 @@ async def test_an_unflagged_copy_is_neither_sent_nor_retried(cluster, script):
 
 
 @pytest.mark.compiled
-async def test_a_conflict_in_a_combined_transaction_does_not_affect_the_other_recipients(cluster):
+async def test_journal_conflict_for_one_recipient_does_not_affect_others_in_transaction(cluster):
     first, second = await cluster.add("a"), await cluster.add("b", delivery_max_recipients=3)
     await first.deliver("yy")
     await asyncio.gather(*map(second.deliver, ("x", "yy", "zzz")))
@@ -328,8 +328,8 @@ async def test_a_conflict_in_a_combined_transaction_does_not_affect_the_other_re
 
 
 @pytest.mark.compiled
-async def test_a_message_that_starts_over_keeps_its_idempotency_key(cluster):
-    """Without a ``message-id``, nothing else tells it from a duplicate."""
+async def test_message_restarted_after_journal_conflict_keeps_its_idempotency_key(cluster):
+    """Without a ``message-id``, nothing else distinguishes it from a duplicate."""
     first, second = await cluster.add("a"), await cluster.add("b")
     message = outbox_json(idempotency_key="order-1")
     del message["message-id"]
@@ -339,7 +339,7 @@ async def test_a_message_that_starts_over_keeps_its_idempotency_key(cluster):
 
 
 @pytest.mark.peers("pgbouncer")
-async def test_the_journal_works_through_a_transaction_pooler(postgresql, tmp_path):
+async def test_shared_journal_works_through_pgbouncer_transaction_pooling(postgresql, tmp_path):
     with running_pgbouncer(postgresql.create_database()) as address:
         async with running_cluster(address, tmp_path) as cluster:
             first, second = await cluster.add("a"), await cluster.add("b")
@@ -349,7 +349,7 @@ async def test_the_journal_works_through_a_transaction_pooler(postgresql, tmp_pa
             assert (cluster.received, second.uncertain) == ({"one": 1, "two": 1}, [])
 
 
-async def test_identical_messages_without_an_id_are_all_sent_once(cluster):
+async def test_identical_messages_without_id_are_each_sent_once_after_host_kill(cluster):
     cluster.mx.scripts = [Script(close_after=frozenset({"content"})), Script(stall=frozenset({"banner"})), Script()]
     dying, survivor = await cluster.add("a"), await cluster.add("b")
     await dying.deliver("bob", publish_id="")
@@ -364,14 +364,14 @@ async def test_identical_messages_without_an_id_are_all_sent_once(cluster):
     assert cluster.received == {"bob": 4}
 
 
-async def test_uncounted_identical_messages_are_not_dropped(cluster):
+async def test_identical_redeliveries_without_id_are_sent_and_logged_as_uncertain(cluster):
     host = await cluster.add("a")
     for _ in range(2):
         await host.deliver("bob", publish_id="", redelivered=True)
     assert (cluster.received, host.uncertain) == ({"bob": 2}, [("bob", "elsewhere")])
 
 
-async def test_a_first_delivery_without_an_id_is_logged_if_its_redelivery_overtook_it(cluster):
+async def test_original_without_id_is_logged_as_uncertain_if_its_redelivery_was_sent_first(cluster):
     unaware, other = await cluster.add("a"), await cluster.add("b")
     await other.deliver("bob", publish_id="", redelivered=True)
     await unaware.deliver("bob", publish_id="")
@@ -381,7 +381,7 @@ async def test_a_first_delivery_without_an_id_is_logged_if_its_redelivery_overto
     assert (cluster.received["twice"], other.uncertain) == (2, [])
 
 
-async def test_a_message_delayed_by_a_live_owner_keeps_its_idempotency_key(cluster):
+async def test_redelivery_postponed_for_live_owner_keeps_its_idempotency_key(cluster):
     owner, other = await cluster.add("a"), await cluster.add("b")
     other.harness.service._resources.sleep = lambda seconds: asyncio.sleep(0)
     headers = {**FLAGGED, OWNER_HEADER: "key:00:11"}
@@ -397,7 +397,7 @@ async def test_a_message_delayed_by_a_live_owner_keeps_its_idempotency_key(clust
 # Outages.
 
 
-async def test_mail_flows_while_cut_off_and_is_copied_afterwards(cluster):
+async def test_mail_flows_during_database_outage_and_journal_is_uploaded_afterwards(cluster):
     host, other = await cluster.add("a"), await cluster.add("b")
     cluster.mx.gate.clear()
     claimed = host.consume("claimed")
@@ -416,7 +416,7 @@ async def test_mail_flows_while_cut_off_and_is_copied_afterwards(cluster):
     assert host.uncertain == other.uncertain == []
 
 
-async def test_redeliveries_are_logged_if_a_host_dies_while_cut_off(cluster):
+async def test_redeliveries_are_logged_as_uncertain_if_host_died_during_database_outage(cluster):
     host, _ = await cluster.add("a"), await cluster.add("witness")
     await host.cut_off()
     await host.deliver("bob")
@@ -428,7 +428,7 @@ async def test_redeliveries_are_logged_if_a_host_dies_while_cut_off(cluster):
     assert replacement.uncertain == [("bob", "elsewhere")]
 
 
-async def test_a_host_that_is_cut_off_logs_redeliveries_that_it_cannot_check(cluster):
+async def test_host_without_database_logs_redeliveries_as_uncertain(cluster):
     host, other = await cluster.add("a"), await cluster.add("b")
     await other.deliver("bob")
     await host.cut_off()
@@ -437,7 +437,7 @@ async def test_a_host_that_is_cut_off_logs_redeliveries_that_it_cannot_check(clu
     assert host.uncertain == [("bob", "elsewhere")]
 
 
-async def test_a_duplicate_sent_during_an_outage_is_logged_when_the_journal_is_copied(cluster):
+async def test_duplicate_sent_during_database_outage_is_logged_after_journal_upload(cluster):
     host, other = await cluster.add("a"), await cluster.add("b")
     await host.cut_off()
     await asyncio.gather(host.deliver("bob"), other.deliver("bob", headers=FLAGGED))
@@ -447,7 +447,7 @@ async def test_a_duplicate_sent_during_an_outage_is_logged_when_the_journal_is_c
     assert (cluster.received, host.uncertain) == ({"bob": 2}, [("bob", "elsewhere")])
 
 
-async def test_a_duplicate_is_logged_if_one_process_sent_both_copies_around_an_outage(cluster):
+async def test_duplicate_sent_by_one_host_before_and_during_database_outage_is_logged(cluster):
     host, _ = await cluster.add("a"), await cluster.add("witness")
     await host.deliver("bob", headers=FLAGGED)
     await cluster.until_count(1, "mtaq_journal WHERE state = 'd'")
@@ -459,7 +459,7 @@ async def test_a_duplicate_is_logged_if_one_process_sent_both_copies_around_an_o
     assert (cluster.received, host.uncertain) == ({"bob": 2}, [("bob", "elsewhere")])
 
 
-async def test_a_host_that_reaches_neither_server_sends_nothing(cluster):
+async def test_host_cut_off_from_database_and_broker_sends_nothing(cluster):
     host = await cluster.add("a")
     await host.cut_off()
     host.can_broadcast = False
@@ -470,7 +470,7 @@ async def test_a_host_that_reaches_neither_server_sends_nothing(cluster):
     assert (await consumed.outcome(), cluster.received) == ("requeue", {})
 
 
-async def test_a_restarted_host_copies_what_it_recorded_while_cut_off(cluster):
+async def test_restarted_host_uploads_journal_entries_from_database_outage(cluster):
     host = await cluster.add("a")
     await host.cut_off()
     await host.deliver("bob")
@@ -481,7 +481,8 @@ async def test_a_restarted_host_copies_what_it_recorded_while_cut_off(cluster):
     assert cluster.received == {"bob": 1}
 
 
-async def test_after_a_database_restart_dead_processes_are_in_doubt_unless_a_peer_listened(postgresql, tmp_path):
+async def test_redelivery_after_database_restart_is_uncertain_unless_a_host_stayed_up(postgresql, tmp_path):
+    """A surviving host would have heard if any other host had delivered mail during the outage."""
     with postgres.running_server() as server:
         async with running_cluster(server.create_database(), tmp_path) as cluster:
 
@@ -489,7 +490,7 @@ async def test_after_a_database_restart_dead_processes_are_in_doubt_unless_a_pee
                 await asyncio.to_thread(server.stop)
                 for host in hosts:
                     await host.deliver("during")
-                    await host.stack.aclose()  # too late to leave a trace
+                    await host.stack.aclose()  # stops before it can record anything in the database
                 await asyncio.to_thread(server.start)
                 await cluster.database.close()
                 cluster.database = SharedDatabase(cluster.address)
@@ -512,7 +513,7 @@ async def test_after_a_database_restart_dead_processes_are_in_doubt_unless_a_pee
 # Upgrades.
 
 
-async def test_an_existing_local_journal_is_honoured_by_every_host(cluster, monkeypatch):
+async def test_local_journal_from_before_upgrade_is_honoured_by_every_host(cluster, monkeypatch):
     monkeypatch.setattr(journal_copy, "PAGE_ENTRIES", 2)
     old = await cluster.add("a", is_shared=False)
     names = ["one", "two", "three", "four"]
@@ -534,7 +535,7 @@ async def test_an_existing_local_journal_is_honoured_by_every_host(cluster, monk
     ]
 
 
-async def test_redeliveries_are_logged_while_an_instance_keeps_its_own_journal(cluster, tmp_path):
+async def test_redeliveries_are_logged_as_uncertain_while_a_peer_uses_only_local_journal(cluster, tmp_path):
     old = PeerInstances(tmp_path, cluster.broadcast)
     cluster.listeners.append(old.handle_announcement)
     await cluster.add("a")
@@ -549,7 +550,7 @@ async def test_redeliveries_are_logged_while_an_instance_keeps_its_own_journal(c
     assert later.uncertain == [("during", "elsewhere")]
 
 
-async def test_peers_from_before_the_upgrade_matter_only_at_first(cluster, tmp_path, monkeypatch):
+async def test_peers_from_before_upgrade_cause_uncertainty_only_during_upgrade_window(cluster, tmp_path, monkeypatch):
     marker = tmp_path / "a" / "neighbours"
     marker.parent.mkdir()
     marker.touch()
@@ -562,10 +563,10 @@ async def test_peers_from_before_the_upgrade_matter_only_at_first(cluster, tmp_p
     assert host.uncertain == [("early", "elsewhere")]
 
 
-# Costs.
+# Database load.
 
 
-async def test_concurrent_first_deliveries_share_statements_and_read_nothing(cluster, monkeypatch):
+async def test_concurrent_deliveries_batch_journal_writes_and_make_no_reads(cluster, monkeypatch):
     host, statements = await cluster.add("a"), []
     query = host.database.query
 
@@ -580,7 +581,7 @@ async def test_concurrent_first_deliveries_share_statements_and_read_nothing(clu
     assert all("mtaq_journal_write" in sql for sql in journal_statements)
 
 
-async def test_old_rows_are_deleted(cluster, monkeypatch):
+async def test_prune_deletes_expired_journal_rows_and_gaps(cluster, monkeypatch):
     table = JournalTable(cluster.database, 1)
     await cluster.database.query(
         """INSERT INTO mtaq_journal SELECT md5(state || days)::uuid, 1, now() - days * interval '1 day', 1,

@@ -1,4 +1,4 @@
-"""Mail leaves from the host that has its source IP, also while hosts, IPs and the database come and go."""
+"""Mail is sent by the host that owns its source IP, even while hosts, IPs and the database come and go."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.instance import wait_until
 from tests.support.postgresql import PostgresServer
 from tests.support.rabbitmq import RabbitNode
 
-NOBODYS_IP = f"{SUBNET}.99"
+UNOWNED_IP = f"{SUBNET}.99"
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def owner_problems(host: Host) -> list[dict[str, Any]]:
     return [problem for problem in problems if problem["rule"].startswith("source-ip")]
 
 
-def test_running_hosts_share_their_ips(cluster: Cluster) -> None:
+def test_mail_is_rerouted_to_host_that_owns_its_source_ip(cluster: Cluster) -> None:
     a, b = cluster.hosts
     for host in (a, b):  # like Docker's bridge
         host.namespace.configure(f"address add {SUBNET}.200/32 dev lo")
@@ -69,8 +69,8 @@ def test_running_hosts_share_their_ips(cluster: Cluster) -> None:
     assert sorted(mail.client_ip for mail in cluster.mx.mail[20:]) == [a.ips[0]] * 3 + [b.ips[0]] * 3
     assert [line["reason"] for line in cluster.events("delivery.parked")] == ["warm-up"]
 
-    cluster.publish(message("unknown@example.com", ips=[NOBODYS_IP]))
-    assert send(cluster, mapped("receive-only@example.com", NOBODYS_IP))[0] in a.ips + b.ips
+    cluster.publish(message("unknown@example.com", ips=[UNOWNED_IP]))
+    assert send(cluster, mapped("receive-only@example.com", UNOWNED_IP))[0] in a.ips + b.ips
     wait_until(lambda: recipients_of(cluster, "delivery.failed") == ["unknown@example.com"], "the message fails")
 
     with a.partitioned_from(DATABASE_IP):
@@ -78,7 +78,7 @@ def test_running_hosts_share_their_ips(cluster: Cluster) -> None:
     assert {line["attempt"] for line in cluster.events("delivery.delivered")} == {1}
 
 
-def test_mail_waits_for_its_ip_through_a_restart_of_the_cluster(cluster: Cluster) -> None:
+def test_mail_waits_for_offline_source_ip_until_it_moves_or_is_forgotten(cluster: Cluster) -> None:
     a, b = cluster.hosts
     moving_ip, retired_ip = b.ips
     assert a.command("pool", "add", "both", a.ips[0], f"{moving_ip}=1000").returncode == 0
@@ -116,7 +116,7 @@ def test_mail_waits_for_its_ip_through_a_restart_of_the_cluster(cluster: Cluster
     assert not owner_problems(a)
 
 
-def test_the_queue_of_a_killed_host_is_drained(cluster: Cluster) -> None:
+def test_pool_mail_queued_for_killed_host_is_sent_by_surviving_host(cluster: Cluster) -> None:
     a, b = cluster.hosts
     assert a.command("pool", "add", "both", a.ips[0], f"{b.ips[0]}=1000000").returncode == 0
     cluster.start()
@@ -140,7 +140,7 @@ def test_the_queue_of_a_killed_host_is_drained(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_a_missing_host_queue_is_reported_if_mtaq_may_not_declare_it(cluster: Cluster) -> None:
+def test_missing_host_queue_is_reported_when_declaring_is_disabled(cluster: Cluster) -> None:
     a, b = cluster.hosts
     assert a.command("source", "set", b.ips[0], "b.example.org").returncode == 0
     b.options["rabbitmq-declare"] = "false"

@@ -55,9 +55,11 @@ class Operator:
 
     def run(self, *arguments: str, status: int = 0) -> str:
         command = [sys.executable, "-m", "mtaq", *arguments, "--config", str(self.console_stack.relay.configuration)]
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False)
-        assert done.returncode == status, done.stderr
-        return done.stdout
+        result = subprocess.run(
+            command, cwd=ROOT, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False
+        )
+        assert result.returncode == status, result.stderr
+        return result.stdout
 
     def statuses(self, query: str = "") -> dict[str, str]:
         return {row["recipient"]: row["status"] for row in self.get("messages", query=query)["rows"]}
@@ -82,8 +84,11 @@ def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
         yield Operator(relay, http)
 
 
-def test_every_count_matches_the_ledger(operator: Operator) -> None:
-    """After mixed traffic, a purge, a cancel and a restart. This runs first, while the totals are its own."""
+def test_status_counts_agree_across_api_console_and_cli(operator: Operator) -> None:
+    """Checked after mixed traffic, a purge, a cancellation and a restart.
+
+    It must run first, because it checks totals.
+    """
     relay, ledger = operator.console_stack, {}
     operator.post("pauses", tag="spring")
     operator.post("pauses", tag="summer")
@@ -166,7 +171,7 @@ def _check_counts(operator: Operator, ledger: dict[str, str]) -> None:
     assert results == {name: statuses[name] for name in ("delivered", "failed", "suppressed", "cancelled")}
 
 
-def test_cancel_with_a_bounce_and_reuse_the_id(operator: Operator) -> None:
+def test_cancelled_message_bounces_and_its_id_can_be_reused(operator: Operator) -> None:
     """A cancellation applies once, so the corrected message is delivered under the same ID."""
     id = "Shop/Order 4711"
     operator.inject("cara@example.com", "Überweisung", delayed=TOMORROW, **{"message-id": id})
@@ -186,8 +191,7 @@ def test_cancel_with_a_bounce_and_reuse_the_id(operator: Operator) -> None:
     assert operator.console_stack.arrivals("cara@example.com") == 1
 
 
-def test_cancel_from_the_command_line_and_the_page(operator: Operator) -> None:
-    """A search needs confirmation, and selects nothing else."""
+def test_cancel_by_search_needs_confirmation_and_affects_only_matches(operator: Operator) -> None:
     for name in ("winter1", "winter2", "kept", "page"):
         operator.inject(f"{name}@example.com", f"Offer {name[:6]}", delayed=TOMORROW)
     operator.run("cancel", "offer", "winter", status=64)
@@ -203,7 +207,7 @@ def test_cancel_from_the_command_line_and_the_page(operator: Operator) -> None:
     assert operator.http.post("/api/v1/messages/cancel", json={"query": " "}).status_code == 422
 
 
-def test_cancel_keeps_the_dead_letter_of_another_recipient(operator: Operator) -> None:
+def test_cancel_by_recipient_keeps_dead_letter_with_same_message_id(operator: Operator) -> None:
     """A script's copies of a message may share its ID."""
     operator.inject("gil@example.com", delayed=TOMORROW, **{"message-id": "shared"})
     operator.wait_for({"gil@example.com": "scheduled"}, "to:gil@example.com")
@@ -223,7 +227,7 @@ def test_cancel_keeps_the_dead_letter_of_another_recipient(operator: Operator) -
     assert results("messages/cancel", ids=["shared"]) == {"gil@example.com": "cancelled", "hal@example.com": "deleted"}
 
 
-def test_purge_old_dead_letters_from_the_api_and_the_page(operator: Operator) -> None:
+def test_old_dead_letters_can_be_purged_from_api_and_console(operator: Operator) -> None:
     async def publish() -> None:
         async with connection(
             load(path=operator.console_stack.relay.configuration, environ={}, overrides=[])
@@ -245,7 +249,7 @@ def test_purge_old_dead_letters_from_the_api_and_the_page(operator: Operator) ->
     assert operator.post("queues/dead/purge?dry_run=true", older_than="30d")["count"] == 0
 
 
-def test_the_view_scope_cannot_preview_a_cancellation(operator: Operator) -> None:
+def test_view_token_cannot_preview_cancellation_or_purge(operator: Operator) -> None:
     """The preview is a GET request, but it scans whole queues."""
     headers = {"Authorization": f"Bearer {operator.post('tokens', name='reader', scopes=['view'])['token']}"}
     wait_until(lambda: operator.http.get("/messages", headers=headers).status_code == 200, "the token")
@@ -253,8 +257,7 @@ def test_the_view_scope_cannot_preview_a_cancellation(operator: Operator) -> Non
     assert operator.http.get("/purge?queue=dead&older_than=1d", headers=headers).status_code == 403
 
 
-def test_a_send_token_reads_only_its_own_messages(operator: Operator) -> None:
-    """It needs no delay after injecting."""
+def test_send_token_can_read_only_its_own_messages(operator: Operator) -> None:
     token = operator.post("tokens", name="shop", scopes=["send"])["token"]
     foreign, headers = operator.inject("dan@example.com"), {"Authorization": f"Bearer {token}"}
     message = {"envelope": "ada@example.com", "recipient": "eve@example.com", "mime": "Subject: mine\r\n\r\nHi\r\n"}
@@ -270,7 +273,7 @@ def test_a_send_token_reads_only_its_own_messages(operator: Operator) -> None:
     assert [get(path).status_code for path in (*paths, "messages.csv")] == [404, 404, 403, 403, 403]
 
 
-def test_the_deciding_reply_is_marked(operator: Operator) -> None:
+def test_transcript_marks_the_reply_that_caused_the_failure(operator: Operator) -> None:
     """With pipelining, the reply to DATA follows the rejection of the recipient."""
     id = operator.inject("old@clinic.example", "marked")
     wait_until(lambda: operator.get(f"messages/{id}")["message"]["status"] == "failed", "the failure")
@@ -278,8 +281,7 @@ def test_the_deciding_reply_is_marked(operator: Operator) -> None:
     assert [line["text"][:3] for line in lines if line["is_deciding"]] == ["550"]
 
 
-def test_mail_that_a_script_keeps_is_consumed(operator: Operator) -> None:
-    """Mail that is waiting for a script has a status too, until the script takes it."""
+def test_local_mail_status_changes_from_awaiting_script_to_consumed(operator: Operator) -> None:
     operator.post("local-addresses", pattern="help@example.org")
 
     def is_queued_locally() -> bool:
@@ -290,13 +292,12 @@ def test_mail_that_a_script_keeps_is_consumed(operator: Operator) -> None:
     id = operator.console_stack.relay.events("message.accepted")[-1]["message_id"] + ".1"
     wait_until(lambda: operator.get("messages", query=f"id:{id}")["rows"], "the message")
     assert operator.get(f"messages/{id}")["message"]["status"] == "awaiting_script"
-    operator.run("queue", "move", "local", "results")  # takes it without a trace, as any AMQP client would
+    operator.run("queue", "move", "local", "results")  # consumes it without logging, as any AMQP client would
     wait_until(lambda: operator.get(f"messages/{id}")["message"]["status"] == "consumed", "the status")
     assert json.loads(operator.run("trace", id, "--json"))["stories"][0]["outcome"] == "consumed"
 
 
-def test_cancel_finds_dead_letters_and_mail_that_no_worker_has_seen(operator: Operator) -> None:
-    """A campaign without message IDs is published while the relay is stopped."""
+def test_cancel_finds_dead_letters_and_mail_queued_while_relay_is_stopped(operator: Operator) -> None:
     relay = operator.console_stack
     relay.relay.stop()
 

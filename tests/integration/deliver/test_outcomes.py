@@ -1,4 +1,4 @@
-"""What a result says of an attempt: every property of ``results[]``, the word for a failure, what follows from it."""
+"""Delivery results: the properties of ``results[]``, failure categories, greylisting and idempotency keys."""
 
 from __future__ import annotations
 
@@ -44,35 +44,35 @@ async def relay(*scripts: Script, **changes: Any) -> AsyncIterator[tuple[Deliver
         yield harness, mx
 
 
-# Every property.
+# Result properties.
 
 
 def server_context(authority: trustme.CA) -> ssl.SSLContext:
-    """Return TLS of a host with a certificate of *authority*."""
+    """Return a server TLS context with a certificate issued by *authority*."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert("127.0.0.1").configure_cert(context)
     return context
 
 
-async def test_a_result_over_tls_and_with_a_login_has_every_property():
-    """Each is there and right; ``category`` and ``notice`` belong to failures."""
+async def test_result_of_authenticated_tls_delivery_has_every_attempt_property():
+    """``category`` and ``notice`` are absent, because only failures have them."""
     authority = trustme.CA()
-    trusting = client_context(verified=True)
-    authority.configure_trust(trusting)
+    verified_context = client_context(verified=True)
+    authority.configure_trust(verified_context)
     ehlo = OK["EHLO"].replace(b"250-PIPELINING", b"250-DSN\r\n250-AUTH PLAIN\r\n250-STARTTLS\r\n250-PIPELINING")
     script = Script(tls=server_context(authority), replies={"EHLO": ehlo, "AUTH": b"235 2.7.0 welcome\r\n"})
-    async with relay(script, network=network_context(verified_tls=trusting)) as (harness, mx):
+    async with relay(script, network=network_context(verified_tls=verified_context)) as (harness, mx):
         login = {"hostname": mx.ip, "port": mx.port, "username": "mtaq", "password": "secret", "security": "verified"}
         message = outbox_json(smarthost=login)
         await harness.deliver(message)
         result = harness.result("success")
         assert set(result) == {row.name for row in ATTEMPT} - {"category", "notice", "feedback"}
-        fixed = {
+        expected = {
             "attempt": 1, "time": "2026-01-02 03:04:05", "state": "message", "result": "accepted", "mta": "mx.test",
             "from": "127.0.0.1", "to": "127.0.0.1", "code": 250, "status": "2.0.0", "description": "queued as 42",
             "tls-policy": "verified", "authentication": "PLAIN", "messages": 1, "dsn": True,
         }  # fmt: skip
-        assert {name: result[name] for name in fixed} == fixed
+        assert {name: result[name] for name in expected} == expected
         assert result["cipher"]["version"].startswith("TLSv1.")
         assert (result["cipher"]["bits"] >= 128, bool(result["cipher"]["name"])) == (True, True)
         assert result["certificate"]["verified"] is True
@@ -81,13 +81,12 @@ async def test_a_result_over_tls_and_with_a_login_has_every_property():
         assert result["sent"]["connection"] > result["sent"]["data"]
         assert result["duration"] >= 0
         await harness.deliver(message)
-        again = harness.queues.stored["success"][1].json["results"][0]
-        assert again["messages"] == 2
-        assert again["sent"]["connection"] > result["sent"]["connection"]
+        second_result = harness.queues.stored["success"][1].json["results"][0]
+        assert second_result["messages"] == 2
+        assert second_result["sent"]["connection"] > result["sent"]["connection"]
 
 
-async def test_attempts_are_appended():
-    """One item each, numbered, with the time and the address of each."""
+async def test_each_attempt_appends_numbered_result_with_time_and_source_ip():
     async with relay(Script(replies={"RCPT": b"450 4.2.0 later\r\n"}), Script(), delivery_idle=0) as (harness, mx):
         await harness.deliver(outbox_json(ips=["127.0.0.2"]))
         [retry] = harness.queues.stored["outbox"]
@@ -95,17 +94,18 @@ async def test_attempts_are_appended():
         harness.clock.forward(600)
         await harness.deliver(retry.json)
         [final] = harness.queues.stored["success"]
-        brief = [(each["attempt"], each["time"], each["from"], each["state"]) for each in final.json["results"]]
-        assert brief == [
+        summary = [(each["attempt"], each["time"], each["from"], each["state"]) for each in final.json["results"]]
+        assert summary == [
             (1, "2026-01-02 03:04:05", "127.0.0.2", "rcptto"),
             (2, "2026-01-02 03:14:05", "127.0.0.2", "message"),
         ]
 
 
-async def test_the_header_of_a_result_says_how_the_message_ended():
-    """It tells a last refusal from one that another attempt follows."""
-    later, never = (Script(replies={"RCPT": reply}) for reply in (b"450 4.2.0 later\r\n", b"550 5.1.1 unknown\r\n"))
-    async with relay(later, never, delivery_idle=0) as (harness, mx):
+async def test_result_outcome_header_distinguishes_deferred_from_failed():
+    deferring, rejecting = (
+        Script(replies={"RCPT": reply}) for reply in (b"450 4.2.0 later\r\n", b"550 5.1.1 unknown\r\n")
+    )
+    async with relay(deferring, rejecting, delivery_idle=0) as (harness, mx):
         await harness.deliver(outbox_json())
         [retry] = harness.queues.stored["outbox"]
         await mx.wait_for(lambda: mx.open == 0)
@@ -119,8 +119,8 @@ async def test_the_header_of_a_result_says_how_the_message_ended():
     "name",
     [name for name in PROVIDER_REPLIES if PROVIDER_REPLIES[name].stage in ("connect", "mail", "rcpt", "message")],
 )
-async def test_what_large_receivers_say_ends_where_and_how_it_should(name: str):
-    """A 4yz is tried again, a 5yz is not, unless it greets; the word is that of the text, whatever the stage."""
+async def test_real_provider_replies_are_deferred_or_failed_with_expected_category(name: str):
+    """A 4xx reply is retried. A 5xx reply is permanent, except in the greeting."""
     text, reply = PROVIDER_REPLIES[name], PROVIDER_REPLIES[name].fault.reply
     assert reply is not None
     is_transient = reply.is_transient or text.stage == "connect"
@@ -128,8 +128,8 @@ async def test_what_large_receivers_say_ends_where_and_how_it_should(name: str):
     async with relay(Script(replies={stage: reply.wire})) as (harness, _):
         await harness.deliver(outbox_json())
         result = harness.result("retry" if is_transient else "failure")
-        word = categorize_reply(reply.code, reply.status, reply.text)
-        assert (result["code"], result.get("status"), result["category"]) == (reply.code, reply.status, word)
+        category = categorize_reply(reply.code, reply.status, reply.text)
+        assert (result["code"], result.get("status"), result["category"]) == (reply.code, reply.status, category)
         [line] = harness.lines.of("delivery.deferred" if is_transient else "delivery.failed")
         assert line["concerns"] in ("message", "recipient", "host", "site")
 
@@ -137,8 +137,8 @@ async def test_what_large_receivers_say_ends_where_and_how_it_should(name: str):
 # Greylisting.
 
 
-async def test_a_greylisted_message_comes_back_from_the_same_address():
-    """Whatever chance says: the host remembers who asked."""
+async def test_greylisted_message_is_retried_from_same_source_ip():
+    """Source IPs are normally chosen at random, but a greylisting server remembers the client's IP."""
     addresses = tuple(f"127.0.0.{number}" for number in range(2, 10))
     async with relay(GREYLISTED, Script(), delivery_idle=0, smtp_default_ips=addresses) as (harness, mx):
         for _ in range(6):
@@ -154,8 +154,7 @@ async def test_a_greylisted_message_comes_back_from_the_same_address():
         assert len({mail.client_ip for mail in mx.mail}) > 1
 
 
-async def test_a_greylisted_message_of_a_pool_comes_back_from_the_same_member():
-    """Unless it is no member any more."""
+async def test_greylisted_message_is_retried_from_same_pool_ip_if_still_in_pool():
     async with relay() as (harness, mx):
         members = tuple(PoolMember(f"127.0.0.{number}") for number in range(2, 10))
         set_rules(harness.control, "pools", Pool(created_at=START, name="bulk", members=members))
@@ -165,11 +164,13 @@ async def test_a_greylisted_message_of_a_pool_comes_back_from_the_same_member():
             assert mx.mail[-1].client_ip in expected
 
 
-# Keys.
+# Idempotency keys.
 
 
 @asynccontextmanager
-async def keyed(directory: Path, *scripts: Script, **changes: Any) -> AsyncIterator[tuple[DeliveryHarness, FakeMx]]:
+async def relay_with_idempotency_keys(
+    directory: Path, *scripts: Script, **changes: Any
+) -> AsyncIterator[tuple[DeliveryHarness, FakeMx]]:
     """A relay that keeps idempotency keys in *folder*."""
     keys = IdempotencyKeys(directory)
     async with relay(*scripts, keys=keys, **changes) as (harness, mx):
@@ -180,15 +181,15 @@ async def keyed(directory: Path, *scripts: Script, **changes: Any) -> AsyncItera
 def order(
     message_id: str | None = "one", recipient: str = "bob@example.com", key: str = "invoice 4711"
 ) -> dict[str, Any]:
-    """Return a message with a key."""
+    """Return a message with an idempotency key."""
     message = {**outbox_json(recipient), "idempotency-key": key, "message-id": message_id}
     return {name: value for name, value in message.items() if value is not None}
 
 
-async def test_of_two_messages_with_one_key_the_first_is_sent(tmp_path: Path):
-    """The other ends as process/invalid and names the first; its sender is told nothing, for the mail went."""
+async def test_second_message_with_same_idempotency_key_fails_without_bounce(tmp_path: Path):
+    """Its result names the first message. No bounce is sent, because the mail was delivered."""
     names = replace(NAMES, dsn="dsn")
-    async with keyed(tmp_path, names=names) as (harness, mx):
+    async with relay_with_idempotency_keys(tmp_path, names=names) as (harness, mx):
         await harness.deliver(order("one"))
         await harness.deliver(order("two"))
         assert len(mx.mail) == 1
@@ -198,9 +199,8 @@ async def test_of_two_messages_with_one_key_the_first_is_sent(tmp_path: Path):
         assert harness.queues.stored["dsn"] == []
 
 
-async def test_another_recipient_or_another_key_is_another_matter(tmp_path: Path):
-    """Both count; the domain in any case."""
-    async with keyed(tmp_path) as (harness, mx):
+async def test_idempotency_key_applies_per_recipient_ignoring_domain_case(tmp_path: Path):
+    async with relay_with_idempotency_keys(tmp_path) as (harness, mx):
         for message in (order("one"), order("two", "eve@example.com"), order("three", key="invoice 4712")):
             await harness.deliver(message)
         assert len(mx.mail) == 3
@@ -208,9 +208,10 @@ async def test_another_recipient_or_another_key_is_another_matter(tmp_path: Path
         assert len(mx.mail) == 3
 
 
-async def test_retries_of_the_claimant_are_not_affected(tmp_path: Path):
-    """Nor is the same message when it is handed out again."""
-    async with keyed(tmp_path, Script(replies={"RCPT": b"450 4.2.0 later\r\n"}), Script(), delivery_idle=0) as (
+async def test_idempotency_key_does_not_block_retry_or_redelivery_of_same_message(tmp_path: Path):
+    async with relay_with_idempotency_keys(
+        tmp_path, Script(replies={"RCPT": b"450 4.2.0 later\r\n"}), Script(), delivery_idle=0
+    ) as (
         harness,
         mx,
     ):
@@ -223,17 +224,16 @@ async def test_retries_of_the_claimant_are_not_affected(tmp_path: Path):
         assert [len(mx.mail), harness.queues.stored["failure"]] == [3, []]
 
 
-async def test_equal_json_without_ids_is_sent_once(tmp_path: Path):
-    """A script that publishes again because it is not sure: with and without an AMQP message_id."""
-    async with keyed(tmp_path) as (harness, mx):
+async def test_republished_json_without_message_id_is_sent_once_per_idempotency_key(tmp_path: Path):
+    """A script may publish again when it gets no confirm, with or without an AMQP ``message_id``."""
+    async with relay_with_idempotency_keys(tmp_path) as (harness, mx):
         for message_id in ("m1", "m2", "", ""):
             await harness.deliver(order(None), publish_id=message_id)
         assert len(mx.mail) == 1
         assert "without message-id" in harness.queues.stored["failure"][-1].json["results"][0]["description"]
 
 
-async def test_a_message_without_ids_that_is_handed_out_again_is_sent(tmp_path: Path):
-    """Whoever had it died with the key claimed: that was itself."""
+async def test_redelivered_message_without_ids_is_not_blocked_by_its_own_idempotency_key(tmp_path: Path):
     keys = IdempotencyKeys(tmp_path)
     async with relay(Script(drop=frozenset({"banner"})), keys=keys) as (harness, _):
         await harness.deliver(order(None), publish_id="")
@@ -244,9 +244,9 @@ async def test_a_message_without_ids_that_is_handed_out_again_is_sent(tmp_path: 
 
 
 @pytest.mark.parametrize("message_id", ["m1", ""])
-async def test_a_parked_claimant_stays_the_claimant(tmp_path: Path, message_id: str):
-    """Its turn under a limit comes later; by then its AMQP message_id may be another."""
-    async with keyed(tmp_path, smtp_sink_address="127.0.0.1", smtp_sink_port=1) as (harness, mx):
+async def test_throttled_message_keeps_its_idempotency_key_while_delayed(tmp_path: Path, message_id: str):
+    """Its AMQP ``message_id`` may have changed by the time it returns from the delay queue."""
+    async with relay_with_idempotency_keys(tmp_path, smtp_sink_address="127.0.0.1", smtp_sink_port=1) as (harness, mx):
         harness.service.reload(options(smtp_sink_address="127.0.0.1", smtp_sink_port=mx.port))
         limits = Limits(messages_per_minute=1.0)
         entry = Throttle(created_at=START, scope=Scope(domain="example.com"), limits=limits)
@@ -264,8 +264,8 @@ async def test_a_parked_claimant_stays_the_claimant(tmp_path: Path, message_id: 
         assert len(mx.mail) == 2
 
 
-async def test_a_key_is_free_again_after_its_time(tmp_path: Path):
-    """``idempotency-ttl`` counts from the claim."""
+async def test_idempotency_key_expires_after_ttl(tmp_path: Path):
+    """``idempotency-ttl`` counts from the first use of the key."""
     now = [1e9]
     keys = IdempotencyKeys(tmp_path, clock=lambda: now[0])
     async with relay(keys=keys, idempotency_ttl=100) as (harness, mx):
@@ -278,10 +278,8 @@ async def test_a_key_is_free_again_after_its_time(tmp_path: Path):
     await keys.close()
 
 
-async def test_nothing_is_sent_while_keys_cannot_be_asked(tmp_path: Path):
-    """It waits until they can."""
-
-    class Failing:
+async def test_delivery_waits_while_idempotency_key_store_is_unavailable(tmp_path: Path):
+    class FailingKeyStore:
         def __init__(self) -> None:
             self.failures = 3
 
@@ -291,20 +289,19 @@ async def test_nothing_is_sent_while_keys_cannot_be_asked(tmp_path: Path):
                 raise BrokerUnavailable("disk full")
             return owner
 
-    async with relay(keys=Failing()) as (harness, mx):
+    async with relay(keys=FailingKeyStore()) as (harness, mx):
         await harness.deliver(order())
         assert (len(mx.mail), harness.slept) == (1, [0.5] * 3)
 
 
-async def test_messages_without_a_key_cost_nothing(tmp_path: Path):
-    """Not even a file."""
+async def test_mail_without_idempotency_key_creates_no_key_store_files(tmp_path: Path):
     directory = tmp_path / "keys"
-    async with keyed(directory) as (harness, mx):
+    async with relay_with_idempotency_keys(directory) as (harness, mx):
         await harness.deliver(outbox_json())
         assert (len(mx.mail), directory.exists()) == (1, False)
 
 
-# Addresses.
+# Address validation and 8-bit content.
 
 
 @pytest.mark.parametrize(
@@ -314,8 +311,10 @@ async def test_messages_without_a_key_cost_nothing(tmp_path: Path):
         ("validate_envelope", {"envelope": "ada..l@example.org"}, "5.1.7"),
     ],
 )
-async def test_loose_takes_what_strict_does_not(option: str, message: dict[str, str], status: str):
-    """An address is judged before anything is looked up; what could end a line is refused by both."""
+async def test_loose_address_validation_accepts_double_dots_but_not_line_breaks(
+    option: str, message: dict[str, str], status: str
+):
+    """Strict validation rejects the double dots too."""
     async with relay(**{option: "strict"}) as (harness, mx):
         await harness.deliver({**outbox_json(), **message})
         result = harness.result("failure")
@@ -329,8 +328,7 @@ async def test_loose_takes_what_strict_does_not(option: str, message: dict[str, 
 
 
 @pytest.mark.parametrize("converts", [True, False])
-async def test_content_that_says_it_is_8bit_is_encoded_for_a_host_without_8bitmime(converts: bool):
-    """Unless that is switched off."""
+async def test_declared_8bit_content_is_converted_for_server_without_8bitmime_if_enabled(converts: bool):
     mime = "Content-Type: text/plain; charset=utf-8\r\nContent-Transfer-Encoding: 8bit\r\n\r\nGrüße\r\n"
     async with relay(Script(replies={"EHLO": b"250 mx\r\n"}), delivery_convert_8bit=converts) as (harness, mx):
         await harness.deliver(outbox_json(mime=mime))
@@ -338,30 +336,31 @@ async def test_content_that_says_it_is_8bit_is_encoded_for_a_host_without_8bitmi
         assert mx.mail[0].content.decode() == (encoded if converts else mime)
 
 
-async def test_content_beyond_ascii_that_says_nothing_goes_unchanged_to_a_host_without_8bitmime():
-    """Nobody could tell how to read it."""
+async def test_undeclared_8bit_content_is_sent_unchanged_to_server_without_8bitmime():
+    """Without a declared charset, it cannot be converted safely."""
     async with relay(Script(replies={"EHLO": b"250 mx\r\n"}), Script()) as (harness, mx):
         await harness.deliver(outbox_json(mime="Subject: hi\r\n\r\nGrüße\r\n"))
         assert mx.mail[0].commands[0] == "MAIL FROM:<ada@example.org>"
         assert mx.mail[0].content == "Subject: hi\r\n\r\nGrüße\r\n".encode()
 
 
-# No attempt at all.
+# Local errors that do not count as an attempt.
 
 
 @pytest.mark.parametrize("where", ["look-up", "connection"])
-async def test_without_descriptors_mail_comes_again_soon(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Too many open files of ours are nobody's answer: no attempt is counted, and nobody waits long."""
-    refused = OSError(errno.EMFILE, "Too many open files")
+async def test_file_descriptor_shortage_reschedules_message_without_counting_attempt(
+    where: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    error = OSError(errno.EMFILE, "Too many open files")
 
     async def connect(*_: Any, **__: Any) -> None:
-        raise refused
+        raise error
 
     monkeypatch.setattr(connector, "connect", connect)
     async with DeliveryHarness() as harness:
         harness.resolver.add("example.com", (10, "mx.example.com", "127.0.0.9"))
         if where == "look-up":
-            harness.resolver.mx["example.com"] = OutOfFiles(refused.strerror)
+            harness.resolver.mx["example.com"] = OutOfFiles(error.strerror)
         await harness.deliver(outbox_json())
         [waiting] = harness.queues.stored["outbox"]
         assert 0 < waiting.delay_s <= FD_SHORTAGE_DELAY_S

@@ -1,6 +1,6 @@
-"""Mail servers of others take what delivery sends, octet by octet, and what they refuse comes out as they mean it.
+"""Delivery to real Postfix and Haraka servers: content arrives byte for byte, and rejections are classified correctly.
 
-The delivery service is the real one, over real sockets; queues and DNS are in memory.
+The delivery service and its sockets are real; the queues and DNS are in memory.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PEERS: dict[str, tuple[Callable[[], bool], Callable[[Path], Peer], str]] = {
     "postfix": (can_run_postfix, PostfixReceiver, "install postfix (Debian package) and be root to run this"),
     "haraka": (can_run_haraka, Haraka, "./scripts/test installs Haraka, which this needs"),
 }
-"""Whether it is here, how it is made, and what to do when it is not here."""
+"""For each server: an availability check, its class, and the reason for skipping it."""
 
 HEAD = b"From: Ada <ada@example.org>\r\nTo: bob@example.com\r\nMIME-Version: 1.0\r\n"
 EIGHT_BIT = b"Content-Type: text/plain; charset=iso-8859-1\r\nContent-Transfer-Encoding: 8bit\r\n"
@@ -52,22 +52,21 @@ BODIES: dict[str, bytes] = {
     "controls": b"\r\n\x01\x08\x0b\x0c\x1b\x7f\r\n",
     "large": b"\r\n" + b"0123456789abcdef" * 4 + b"\r\n.\r\n" + (b"." + b"x" * 75 + b"\r\n") * 64_000,
 }
-"""What follows the first fields, by its name."""
+"""The message content that follows ``HEAD``, by case name."""
 
-#: RFC 5321 §4.5.3.1: 64 octets before the sign, 256 with the brackets.
-LONGEST = f"{'l' * 64}@{'d' * 63}.{'d' * 63}.{'d' * 49}.example.org"
+#: RFC 5321 §4.5.3.1: 64 bytes for the local part, and 256 for the path including its angle brackets.
+LONGEST_ADDRESS = f"{'l' * 64}@{'d' * 63}.{'d' * 63}.{'d' * 49}.example.org"
 
 Result = dict[str, Any]
 
 
 @pytest.fixture(scope="module", params=PEERS)
 def peer(request: pytest.FixtureRequest) -> Iterator[Peer]:
-    """A server that all tests share."""
-    can_run, make, otherwise = PEERS[request.param]
+    can_run, create_server, skip_reason = PEERS[request.param]
     if not can_run():
-        pytest.skip(otherwise)
+        pytest.skip(skip_reason)
     with public_directory() as directory:
-        server = make(directory)
+        server = create_server(directory)
         try:
             server.start()
             yield server
@@ -77,16 +76,16 @@ def peer(request: pytest.FixtureRequest) -> Iterator[Peer]:
 
 @pytest.fixture
 def postfix(peer: Peer) -> PostfixReceiver:
-    """What only Postfix is asked."""
+    """The peer, for tests that need Postfix."""
     assert isinstance(peer, PostfixReceiver)
     return peer
 
 
-of_postfix = pytest.mark.parametrize("peer", ["postfix"], indirect=True)
+postfix_only = pytest.mark.parametrize("peer", ["postfix"], indirect=True)
 
 
 class Sender(DeliveryHarness):
-    """A delivery service, all of whose mail goes to one peer."""
+    """A delivery service that sends all mail to one server."""
 
     async def send(self, name: str, rest: bytes, recipient: str = f"bob@{DOMAIN}", **properties: Any) -> Result:
         """Deliver a message whose content begins with ``mark(name)``, and return its result."""
@@ -96,7 +95,7 @@ class Sender(DeliveryHarness):
         return await self.attempt(message)
 
     async def attempt(self, message: dict[str, Any]) -> Result:
-        """Deliver *message* and return the result of that."""
+        """Deliver *message* and return the result of its latest attempt."""
         assert await self.deliver(message) == "ack"
         results: list[Result] = [
             stored.json["results"][-1]
@@ -109,7 +108,6 @@ class Sender(DeliveryHarness):
 
 @asynccontextmanager
 async def sending_to(port: int, **changes: Any) -> AsyncIterator[Sender]:
-    """Run a delivery service."""
     async with Sender(options=options(delivery_port=port, **changes)) as sender:
         for domain in (DOMAIN, "xn--bcher-kva.example"):
             sender.resolver.add(domain, (10, f"mx.{DOMAIN}", "127.0.0.1"))
@@ -117,92 +115,85 @@ async def sending_to(port: int, **changes: Any) -> AsyncIterator[Sender]:
 
 
 def mark(name: str) -> bytes:
-    """Return the first field of a test's message."""
+    """Return the header that identifies a test's message."""
     return f"X-Mark: {name}\r\n".encode()
 
 
-async def arrived(peer: Peer, name: str) -> tuple[str, bytes]:
-    """Return what the peer wrote above the message, and the content as it arrived, with CRLF as line end."""
-    wanted = mark(name).replace(b"\r\n", peer.line_end)
-    above, content = await asyncio.to_thread(peer.wait_kept, wanted)
-    return above.decode("utf-8", "replace"), content.replace(peer.line_end, b"\r\n")
+async def wait_for_arrival(peer: Peer, name: str) -> tuple[str, bytes]:
+    """Return the headers that the server prepended, and the received content with CRLF line endings."""
+    marker = mark(name).replace(b"\r\n", peer.line_end)
+    trace_headers, content = await asyncio.to_thread(peer.wait_kept, marker)
+    return trace_headers.decode("utf-8", "replace"), content.replace(peer.line_end, b"\r\n")
 
 
-def met(result: Result) -> tuple[Any, ...]:
-    """Return where it ended, how, and the reply code."""
+def outcome(result: Result) -> tuple[Any, ...]:
+    """Return the stage, the result and the reply code of an attempt."""
     return result["state"], result["result"], result.get("code")
 
 
-def without_end(content: bytes) -> bytes:
-    """Return *content* as it is compared: servers end a last line, and a header section that has no body."""
+def strip_trailing_newlines(content: bytes) -> bytes:
+    """Ignore trailing line breaks, which servers add to an unterminated last line or header section."""
     return content.rstrip(b"\r\n")
 
 
-# What is accepted.
+# Accepted mail.
 
 
 @pytest.mark.parametrize("body", BODIES)
-async def test_content_arrives(peer: Peer, body: str) -> None:
-    """Whatever the content is, it is taken, and not an octet of it is another."""
+async def test_content_arrives_byte_for_byte_at_real_servers(peer: Peer, body: str) -> None:
     async with sending_to(peer.port) as sender:
         result = await sender.send(body, BODIES[body])
-    assert met(result) == ("message", "accepted", 250)
-    _, content = await arrived(peer, body)
+    assert outcome(result) == ("message", "accepted", 250)
+    _, content = await wait_for_arrival(peer, body)
     expected = mark(body) + HEAD + BODIES[body]
-    assert without_end(content) == without_end(expected)
+    assert strip_trailing_newlines(content) == strip_trailing_newlines(expected)
 
 
-async def test_tls_is_used_where_it_is_offered(peer: Peer) -> None:
-    """STARTTLS succeeds, and both sides tell of the same cipher."""
+async def test_delivery_uses_starttls_and_reports_negotiated_cipher(peer: Peer) -> None:
     async with sending_to(peer.port) as sender:
         result = await sender.send("tls", BODIES["plain"])
-    above, _ = await arrived(peer, "tls")
+    trace_headers, _ = await wait_for_arrival(peer, "tls")
     assert result["cipher"]["version"] == "TLSv1.3"
-    assert result["cipher"]["name"] in above
-    assert "from out.test (" in above
+    assert result["cipher"]["name"] in trace_headers
+    assert "from out.test (" in trace_headers
 
 
-async def test_plain_text(peer: Peer) -> None:
-    """Without STARTTLS the same content arrives."""
+async def test_content_arrives_unchanged_without_starttls(peer: Peer) -> None:
     async with sending_to(peer.port, delivery_security="optional") as sender:
         result = await sender.send("no-tls", BODIES["dots"])
-    assert met(result) == ("message", "accepted", 250)
-    above, content = await arrived(peer, "no-tls")
-    assert "with ESMTP " in above
-    assert without_end(content) == without_end(mark("no-tls") + HEAD + BODIES["dots"])
+    assert outcome(result) == ("message", "accepted", 250)
+    trace_headers, content = await wait_for_arrival(peer, "no-tls")
+    assert "with ESMTP " in trace_headers
+    assert strip_trailing_newlines(content) == strip_trailing_newlines(mark("no-tls") + HEAD + BODIES["dots"])
 
 
-async def test_addresses_in_utf_8(peer: Peer) -> None:
-    """Local-parts on both sides and the header section are UTF-8."""
+async def test_smtputf8_addresses_and_headers_are_delivered(peer: Peer) -> None:
     rest = "Subject: Grüße\r\n\r\nhello\r\n".encode()
     async with sending_to(peer.port) as sender:
         result = await sender.send("utf8", rest, f"jürgen@{DOMAIN}", envelope="grüße@example.org", smtputf8=True)
-    assert met(result) == ("message", "accepted", 250)
-    above, content = await arrived(peer, "utf8")
+    assert outcome(result) == ("message", "accepted", 250)
+    trace_headers, content = await wait_for_arrival(peer, "utf8")
     assert content.endswith(rest)
-    assert "grüße@example.org" in above
+    assert "grüße@example.org" in trace_headers
 
 
-@pytest.mark.parametrize("reverse_path", ["", LONGEST, '"a b"@example.org'])
-async def test_a_reverse_path(peer: Peer, reverse_path: str) -> None:
-    """The null one, the longest and a quoted one are taken."""
+@pytest.mark.parametrize("envelope_sender", ["", LONGEST_ADDRESS, '"a b"@example.org'])
+async def test_null_longest_and_quoted_envelope_senders_are_accepted(peer: Peer, envelope_sender: str) -> None:
     async with sending_to(peer.port) as sender:
-        result = await sender.send("path", BODIES["plain"], envelope=reverse_path)
-    assert met(result) == ("message", "accepted", 250)
+        result = await sender.send("path", BODIES["plain"], envelope=envelope_sender)
+    assert outcome(result) == ("message", "accepted", 250)
 
 
-async def test_binary_content(peer: Peer) -> None:
-    """A server without BINARYMIME is given base64, and what that holds are the same octets."""
-    octets = b"\n.\n\x00\r\r\n.\r\n\xff"
-    rest = b"Content-Type: application/octet-stream\r\nContent-Transfer-Encoding: binary\r\n\r\n" + octets
+async def test_binary_content_is_base64_encoded_for_server_without_binarymime(peer: Peer) -> None:
+    raw_bytes = b"\n.\n\x00\r\r\n.\r\n\xff"
+    rest = b"Content-Type: application/octet-stream\r\nContent-Transfer-Encoding: binary\r\n\r\n" + raw_bytes
     async with sending_to(peer.port) as sender:
-        assert met(await sender.send("binary", rest, body="binarymime")) == ("message", "accepted", 250)
-    _, content = await arrived(peer, "binary")
-    assert message_from_bytes(content).get_payload(decode=True) == octets
+        assert outcome(await sender.send("binary", rest, body="binarymime")) == ("message", "accepted", 250)
+    _, content = await wait_for_arrival(peer, "binary")
+    assert message_from_bytes(content).get_payload(decode=True) == raw_bytes
 
 
-async def test_one_connection_serves_many(peer: Peer) -> None:
-    """What is refused between does not disturb what follows, and each message has its own result."""
+async def test_rejections_do_not_affect_later_messages_on_reused_connection(peer: Peer) -> None:
     recipients = [f"{local}@{DOMAIN}" for local in ("a", NOBODY, "b", LATER, "c", NOBODY, "d")]
     async with sending_to(peer.port, delivery_connections_per_site=1) as sender:
         sent = (sender.send(f"one-{number}", BODIES["dots"], to) for number, to in enumerate(recipients))
@@ -211,87 +202,82 @@ async def test_one_connection_serves_many(peer: Peer) -> None:
     assert sorted(result["messages"] for result in results) == [1, 2, 3, 4, 5, 6, 7]
     for number, result in enumerate(results):
         if result["code"] == 250:
-            _, content = await arrived(peer, f"one-{number}")
-            assert without_end(content) == without_end(mark(f"one-{number}") + HEAD + BODIES["dots"])
+            _, content = await wait_for_arrival(peer, f"one-{number}")
+            assert strip_trailing_newlines(content) == strip_trailing_newlines(
+                mark(f"one-{number}") + HEAD + BODIES["dots"]
+            )
 
 
-# What is refused.
+# Rejected mail.
 
 
-async def test_an_unknown_user(peer: Peer) -> None:
-    """That is final, at RCPT."""
+async def test_unknown_recipient_fails_permanently_as_bad_mailbox(peer: Peer) -> None:
     async with sending_to(peer.port) as sender:
         result = await sender.send("unknown", BODIES["plain"], f"{NOBODY}@{DOMAIN}")
         assert sender.queues.stored["outbox"] == []
-    assert met(result) == ("rcptto", "error", 550)
+    assert outcome(result) == ("rcptto", "error", 550)
     assert result["category"] == "bad-mailbox"
 
 
-async def test_a_recipient_for_later(peer: Peer) -> None:
-    """The message goes back to the outbox for its next attempt."""
+async def test_temporary_rcpt_rejection_schedules_retry(peer: Peer) -> None:
     async with sending_to(peer.port) as sender:
         result = await sender.send("later", BODIES["plain"], f"{LATER}@{DOMAIN}")
-        [again] = sender.queues.stored["outbox"]
-    assert met(result) == ("rcptto", "error", 450)
-    assert "nextattempt" in again.json
+        [retry] = sender.queues.stored["outbox"]
+    assert outcome(result) == ("rcptto", "error", 450)
+    assert "nextattempt" in retry.json
 
 
-async def test_too_much(peer: Peer) -> None:
-    """What is larger than the server's SIZE is not sent at all."""
+async def test_message_over_advertised_size_fails_without_sending_content(peer: Peer) -> None:
     async with sending_to(peer.port) as sender:
         result = await sender.send("too-much", b"\r\n" + b"x\r\n" * (MAX_BYTES // 3))
     assert (result["code"], result["status"]) == (552, "5.3.4")
     assert result["sent"]["data"] is None
 
 
-# Postfix alone.
+# Postfix only.
 
 
-@of_postfix
-async def test_greylisting(postfix: PostfixReceiver) -> None:
-    """It is deferred as greylisted, and taken when its next attempt comes from the same address."""
+@postfix_only
+async def test_message_greylisted_by_postfix_is_accepted_on_retry_from_same_ip(postfix: PostfixReceiver) -> None:
     async with sending_to(postfix.port) as sender:
         first = await sender.send("grey", BODIES["plain"], f"{GREYLISTED}@{DOMAIN}")
-        [again] = sender.queues.stored["outbox"]
+        [retry] = sender.queues.stored["outbox"]
         sender.clock.forward(3600)
-        second = await sender.attempt(again.json)
-    assert met(first) == ("rcptto", "error", 450)
+        second = await sender.attempt(retry.json)
+    assert outcome(first) == ("rcptto", "error", 450)
     assert first["category"] == "greylist"
-    assert met(second) == ("message", "accepted", 250)
+    assert outcome(second) == ("message", "accepted", 250)
     assert second["attempt"] == 2
     assert first["from"] == second["from"]
-    await arrived(postfix, "grey")
+    await wait_for_arrival(postfix, "grey")
 
 
-@of_postfix
-async def test_tls_is_demanded(postfix: PostfixReceiver) -> None:
-    """Where Postfix says nothing in plain text, mail arrives by TLS, and without it is refused at MAIL."""
+@postfix_only
+async def test_tls_only_postfix_accepts_starttls_delivery_and_rejects_plaintext(postfix: PostfixReceiver) -> None:
     async with sending_to(postfix.encrypted_port) as sender:
-        assert met(await sender.send("demanded", BODIES["plain"])) == ("message", "accepted", 250)
+        assert outcome(await sender.send("demanded", BODIES["plain"])) == ("message", "accepted", 250)
     async with sending_to(postfix.encrypted_port, delivery_security="optional") as sender:
-        assert met(await sender.send("plain-text", BODIES["plain"])) == ("mailfrom", "error", 530)
-    above, _ = await arrived(postfix, "demanded")
-    assert "with ESMTPS" in above
+        assert outcome(await sender.send("plain-text", BODIES["plain"])) == ("mailfrom", "error", 530)
+    trace_headers, _ = await wait_for_arrival(postfix, "demanded")
+    assert "with ESMTPS" in trace_headers
 
 
-@of_postfix
-async def test_what_was_asked_of_notices(postfix: PostfixReceiver) -> None:
-    """Postfix tells the sender of the delivery, with the ENVID and the ORCPT that the message came with."""
+@postfix_only
+async def test_postfix_success_dsn_contains_forwarded_envid_and_orcpt(postfix: PostfixReceiver) -> None:
     dsn = {"notify": "SUCCESS", "ret": "HDRS", "envid": "env+1=x y", "orcpt": "rfc822;First@example.net"}
     async with sending_to(postfix.port) as sender:
         result = await sender.send("dsn", BODIES["plain"], dsn=dsn)
-    assert met(result) == ("message", "accepted", 250)
+    assert outcome(result) == ("message", "accepted", 250)
     assert result["dsn"] is True
-    notice = await asyncio.to_thread(postfix.wait_kept, b"Original-Envelope-Id: ")
-    told = notice[1].decode()
-    assert told.splitlines()[0] == "Original-Envelope-Id: env+1=x y"
-    assert "Original-Recipient: rfc822;First@example.net" in told
-    assert "Action: delivered" in told
+    dsn_message = await asyncio.to_thread(postfix.wait_kept, b"Original-Envelope-Id: ")
+    dsn_text = dsn_message[1].decode()
+    assert dsn_text.splitlines()[0] == "Original-Envelope-Id: env+1=x y"
+    assert "Original-Recipient: rfc822;First@example.net" in dsn_text
+    assert "Action: delivered" in dsn_text
 
 
-@of_postfix
-async def test_nul(postfix: PostfixReceiver) -> None:
-    """Content with NUL, which Postfix is told to refuse, fails for good."""
+@postfix_only
+async def test_nul_byte_rejection_by_postfix_is_reported_at_message_stage(postfix: PostfixReceiver) -> None:
     async with sending_to(postfix.port) as sender:
         result = await sender.send("nul", b"\r\na\x00b\r\n")
-    assert met(result) == ("message", "error", 550)
+    assert outcome(result) == ("message", "error", 550)

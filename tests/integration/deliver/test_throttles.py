@@ -1,4 +1,4 @@
-"""Limits that hold over processes: four of them deliver to one host, which notes when what came."""
+"""Delivery limits hold across processes. Four workers deliver to one server, which records arrival times."""
 
 from __future__ import annotations
 
@@ -36,36 +36,35 @@ pytestmark = [pytest.mark.slow, pytest.mark.extended]
 NOW = datetime(2026, 1, 2, tzinfo=UTC)
 PROCESSES = 4
 LONG = bool(os.environ.get("LONG"))
-#: Messages and domains of the company test.
+#: The number of messages and domains in the test with unhealthy domains.
 SIZES = (100_000, 200) if LONG else (600, 20)
-SICK = ("throttled.example", "busy.example", "dead.example")
+UNHEALTHY = ("throttled.example", "busy.example", "dead.example")
 
 
-class Timed(list[Any]):
-    """A list that notes when it grows."""
+class TimedList(list[Any]):
+    """A list that records the time of each append."""
 
     def __init__(self) -> None:
         super().__init__()
         self.times: list[float] = []
 
     def append(self, item: Any) -> None:
-        """Note and keep."""
         self.times.append(time.monotonic())
         super().append(item)
 
 
 class TimedMx(FakeMx):
-    """A mail host that notes when messages and connections came."""
+    """A remote server that records the arrival times of messages and connections."""
 
-    def __init__(self, *scripts: Script, **where: Any) -> None:
-        super().__init__(*scripts, **where)
-        self.mail: Timed = Timed()
-        self.dialogs: Timed = Timed()
+    def __init__(self, *scripts: Script, **options: Any) -> None:
+        super().__init__(*scripts, **options)
+        self.mail: TimedList = TimedList()
+        self.dialogs: TimedList = TimedList()
 
 
 @dataclass
 class Instance:
-    """Processes on one queue and one run directory."""
+    """Delivery workers that share one queue and one run directory."""
 
     directory: Path
     options: dict[str, object]
@@ -73,16 +72,14 @@ class Instance:
 
     @property
     def queue(self) -> str:
-        """The address of the queue."""
         return f"embedded://{self.directory / 'queue'}"
 
     @property
     def configuration(self) -> Path:
-        """Its file."""
         return self.directory / "mtaq.conf"
 
-    def prepare(self, number: int, entries: Sequence[Rule], sources: Iterable[Source] = ()) -> None:
-        """Write configuration and state for so many processes, and create the queues."""
+    def prepare(self, number: int, rules: Sequence[Rule], sources: Iterable[Source] = ()) -> None:
+        """Write the configuration and rules for *number* workers, and create the queues."""
         for name in ("data", "run"):
             (self.directory / name).mkdir()
         options = {
@@ -93,7 +90,7 @@ class Instance:
         self.configuration.write_text("".join(f"{key}: {value}\n" for key, value in options.items()))
         database = Database(f"sqlite:///{self.directory / 'data' / 'mtaq.db'}")
         database.open()
-        database.put(entries, now=NOW)
+        database.put(rules, now=NOW)
         for source in sources:
             database.put([source], now=NOW)
         database.close()
@@ -101,16 +98,15 @@ class Instance:
         asyncio.run(prepare_queues(settings, open_log(settings, clock=lambda: NOW)))
 
     def start(self, number: int) -> None:
-        """Start so many processes."""
-        self.processes = [DeliveryProcess(self.configuration, each) for each in range(number)]
+        """Start *number* workers."""
+        self.processes = [DeliveryProcess(self.configuration, per_domain) for per_domain in range(number)]
 
-    def tell(self) -> None:
-        """Show the ends of the logs, for who wonders why a test failed."""
+    def print_logs(self) -> None:
+        """Print the end of each log, to help diagnose a failure."""
         for process in self.processes:
             print(f"{process.log}, exit status {process.process.poll()}:\n{process.log.read_text()[-2000:]}")
 
     def stop(self) -> None:
-        """End all processes."""
         for process in self.processes:
             process.process.terminate()
         for process in self.processes:
@@ -119,30 +115,30 @@ class Instance:
     async def publish(self, messages: Iterable[dict[str, Any]]) -> None:
         """Put messages into the outbox."""
         async with connect(self.queue) as queues:
-            rest = iter(messages)
-            while some := list(islice(rest, 500)):
-                await asyncio.gather(*(queues.publish("outbox", message) for message in some))
+            remaining = iter(messages)
+            while batch := list(islice(remaining, 500)):
+                await asyncio.gather(*(queues.publish("outbox", message) for message in batch))
 
 
 @asynccontextmanager
 async def delivering(
     directory: Path,
     mx: FakeMx,
-    *entries: Rule,
+    *rules: Rule,
     processes: int = PROCESSES,
     sources: Iterable[Source] = (),
     **options: Any,
 ) -> AsyncIterator[Instance]:
-    """Run an instance whose every connection goes to *mx*."""
+    """Run delivery workers that send all mail to *mx*."""
     sink = {"smtp-sink-address": mx.ip, "smtp-sink-port": mx.port}
-    named = {name.replace("_", "-"): value for name, value in options.items()}
-    instance = Instance(directory, sink | named)
+    overrides = {name.replace("_", "-"): value for name, value in options.items()}
+    instance = Instance(directory, sink | overrides)
     try:
-        await asyncio.to_thread(instance.prepare, processes, entries, sources)
+        await asyncio.to_thread(instance.prepare, processes, rules, sources)
         await asyncio.to_thread(instance.start, processes)
         yield instance
     except BaseException:
-        instance.tell()
+        instance.print_logs()
         raise
     finally:
         await asyncio.to_thread(instance.stop)
@@ -156,32 +152,30 @@ def throttle(domain: str = "example.com", **limits: Any) -> Throttle:
     return Throttle(created_at=NOW, scope=Scope(domain=domain), limits=Limits(**limits))
 
 
-def most_within(times: Sequence[float], seconds: float) -> int:
-    """The most of *times* that lie in any window of this length."""
+def max_in_window(times: Sequence[float], seconds: float) -> int:
+    """Return the largest number of *times* in any window of *seconds*."""
     return max((sum(first <= at < first + seconds for at in times) for first in times), default=0)
 
 
 async def until(condition: Callable[[], bool], timeout_s: float = MAX_WAIT_S) -> None:
-    """Wait, bounded."""
     async with asyncio.timeout(timeout_s):
         while not condition():
             await asyncio.sleep(0.1)
 
 
-async def test_four_processes_keep_one_rate(tmp_path: Path) -> None:
-    """In whatever window: the rate is spread evenly, so a shorter one than a minute shows it as well."""
+async def test_message_rate_limit_is_shared_by_four_workers(tmp_path: Path) -> None:
+    """Messages are spaced evenly, so the limit also shows in windows shorter than a minute."""
     async with TimedMx() as mx, delivering(tmp_path, mx, throttle(messages_per_minute=240)) as instance:
         await instance.publish(message(f"user{n}@example.com") for n in range(60))
         await until(lambda: len(mx.mail) == 60)
         times = mx.mail.times
-        assert most_within(times, 1) <= 4 + 1
-        assert most_within(times, 5) <= 20 + 1
-        assert most_within(times, 60) <= 240
+        assert max_in_window(times, 1) <= 4 + 1
+        assert max_in_window(times, 5) <= 20 + 1
+        assert max_in_window(times, 60) <= 240
         assert len({mail.commands[1] for mail in mx.mail}) == 60
 
 
-async def test_four_processes_keep_one_volume(tmp_path: Path) -> None:
-    """Bytes of content in any minute, whatever the sizes are."""
+async def test_byte_rate_limit_is_shared_by_four_workers(tmp_path: Path) -> None:
     sizes = [3000, 500, 9000, 100, 2500, 7000] * 3
     async with TimedMx() as mx, delivering(tmp_path, mx, throttle(bytes_per_minute=600_000)) as instance:
         await instance.publish(
@@ -194,68 +188,61 @@ async def test_four_processes_keep_one_volume(tmp_path: Path) -> None:
             assert sum(inside) <= 20_000 + 2 * max(sizes)
 
 
-async def test_four_processes_keep_one_cap_and_share_it(tmp_path: Path) -> None:
-    """Never one connection more, and none of the processes goes without for long."""
+async def test_concurrent_connection_limit_is_shared_by_four_workers(tmp_path: Path) -> None:
     script = Script(byte_pause_s=0.002)
-    # So few in hand that each of them has something to do.
+    # A small prefetch, so that every worker gets messages.
     async with TimedMx(script) as mx, delivering(tmp_path, mx, throttle(connections=4), rabbitmq_qos=20) as instance:
         await instance.publish(message(f"user{n}@example.com") for n in range(120))
         await until(lambda: len(mx.mail) == 120)
         assert mx.peak_connections == 4
 
 
-async def test_four_processes_open_connections_at_one_rate(tmp_path: Path) -> None:
-    """However many they would like to have."""
+async def test_connection_rate_limit_is_shared_by_four_workers(tmp_path: Path) -> None:
     async with (
         TimedMx() as mx,
         delivering(tmp_path, mx, throttle(connections_per_minute=120, messages_per_connection=5)) as instance,
     ):
         await instance.publish(message(f"user{n}@example.com") for n in range(100))
         await until(lambda: len(mx.mail) == 100)
-        assert most_within(mx.dialogs.times, 1) <= 2 + 1
-        assert most_within(mx.dialogs.times, 5) <= 10 + 1
-        carried = Counter(mail.connection for mail in mx.mail)
-        assert max(carried.values()) <= 5
+        assert max_in_window(mx.dialogs.times, 1) <= 2 + 1
+        assert max_in_window(mx.dialogs.times, 5) <= 10 + 1
+        messages_per_connection = Counter(mail.connection for mail in mx.mail)
+        assert max(messages_per_connection.values()) <= 5
 
 
-async def test_each_host_that_is_tried_counts_as_a_connection(tmp_path: Path) -> None:
-    """Two that are too busy are two connections, and not one because one message wanted them."""
+async def test_every_mx_host_tried_counts_toward_connection_rate_limit(tmp_path: Path) -> None:
     script = Script(replies={"banner": b"421 4.3.2 too busy\r\n"})
     async with TimedMx(script) as one, TimedMx(script) as two:
         hosts = tuple(OverrideHost("127.0.0.1", mx.port) for mx in (one, two))
-        entries = [
+        rules = [
             DnsOverride(created_at=NOW, domain="example.com", hosts=hosts),
             throttle(connections_per_minute=120),
         ]
-        async with delivering(tmp_path, one, *entries, smtp_sink_address="") as instance:
+        async with delivering(tmp_path, one, *rules, smtp_sink_address="") as instance:
             await instance.publish(message(f"user{n}@example.com") for n in range(40))
-            times = lambda: sorted(one.dialogs.times + two.dialogs.times)  # noqa: E731 - asked again
+            times = lambda: sorted(one.dialogs.times + two.dialogs.times)  # noqa: E731 - evaluated repeatedly
             await until(lambda: len(times()) >= 12)
-            assert most_within(times(), 1) <= 2 + 1
-            assert most_within(times(), 5) <= 10 + 1
+            assert max_in_window(times(), 1) <= 2 + 1
+            assert max_in_window(times(), 5) <= 10 + 1
             assert two.dialogs
 
 
 @pytest.mark.skipif(not LONG, reason="takes three minutes; ./scripts/test --long")
-async def test_no_minute_holds_more_than_the_rate(tmp_path: Path) -> None:
-    """For three minutes, over a restart of a process."""
+async def test_message_rate_limit_holds_in_every_minute_across_worker_restart(tmp_path: Path) -> None:
     async with TimedMx() as mx, delivering(tmp_path, mx, throttle(messages_per_minute=300)) as instance:
         await instance.publish(message(f"user{n}@example.com") for n in range(850))
         await until(lambda: len(mx.mail) > 200)
         instance.processes[0].process.kill()
         instance.processes.append(DeliveryProcess(instance.configuration, 9))
         await until(lambda: len({mail.commands[1] for mail in mx.mail}) == 850, 280)
-        assert most_within(mx.mail.times, 60) <= 300
-        assert most_within(mx.mail.times, 60) >= 270
+        assert max_in_window(mx.mail.times, 60) <= 300
+        assert max_in_window(mx.mail.times, 60) >= 270
 
 
-async def test_sick_domains_do_not_slow_the_others(tmp_path: Path) -> None:
-    """One is throttled, one says 421, one is dead: whatever is in the queue before, the healthy ones are served.
-
-    Each of the sick ones alone has more messages than a process may have in hand.
-    """
+async def test_throttled_busy_and_dead_domains_do_not_block_healthy_ones(tmp_path: Path) -> None:
+    """Each unhealthy domain has more messages at the front of the queue than a worker can prefetch."""
     async with TimedMx() as mx, TimedMx(Script(replies={"banner": b"421 4.3.2 too busy\r\n"})) as busy:
-        entries = [
+        rules = [
             throttle("throttled.example", messages_per_minute=60),
             override("busy.example", busy.port),
             override("dead.example", 1),
@@ -263,66 +250,68 @@ async def test_sick_domains_do_not_slow_the_others(tmp_path: Path) -> None:
             override("throttled.example", mx.port),
         ]
         async with delivering(
-            tmp_path, mx, *entries, processes=2, smtp_sink_address="", retry_interval=3600, rabbitmq_qos=100
+            tmp_path, mx, *rules, processes=2, smtp_sink_address="", retry_interval=3600, rabbitmq_qos=100
         ) as instance:
-            await instance.publish(message(f"user{n}@{domain}") for domain in SICK for n in range(200))
+            await instance.publish(message(f"user{n}@{domain}") for domain in UNHEALTHY for n in range(200))
             await instance.publish(message(f"user{n}@healthy{n % 5}.example") for n in range(200))
-            healthy = lambda: sum("healthy" in mail.commands[1] for mail in mx.mail)  # noqa: E731 - asked again and again
+            healthy = lambda: sum("healthy" in mail.commands[1] for mail in mx.mail)  # noqa: E731 - evaluated repeatedly
             await until(lambda: healthy() == 200, 60)
             throttled = [at for at, mail in zip(mx.mail.times, mx.mail, strict=True) if "throttled" in mail.commands[1]]
             assert len(throttled) < 100
-            assert most_within(throttled, 5) <= 6
+            assert max_in_window(throttled, 5) <= 6
 
 
 @pytest.mark.real_startup
-async def test_healthy_domains_take_about_as_long_in_sick_company(
+async def test_unhealthy_domains_cost_healthy_ones_bounded_memory_and_time(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Healthy domains get all their mail in bounded memory; with --long, less than 20% slower than alone."""
+    """With ``--long``, healthy domains must also be less than 20% slower than when they are alone."""
     messages, domains = SIZES
-    each, healthy = messages // domains, [f"d{n}.example" for n in range(domains - len(SICK))]
-    company_s, most_kb = await took(tmp_path / "company", healthy, SICK, each)
-    assert most_kb < 512 * 1024
+    per_domain, healthy = messages // domains, [f"d{n}.example" for n in range(domains - len(UNHEALTHY))]
+    mixed_s, peak_kb = await measure_delivery(tmp_path / "company", healthy, UNHEALTHY, per_domain)
+    assert peak_kb < 512 * 1024
     if not LONG:
         return
-    alone_s, _ = await took(tmp_path / "alone", healthy, [], each)
+    alone_s, _ = await measure_delivery(tmp_path / "alone", healthy, [], per_domain)
     with capsys.disabled():
-        rate = each * len(healthy) / alone_s
+        rate = per_domain * len(healthy) / alone_s
         print(f"\n{messages} messages, {domains} domains: {alone_s:.1f} s alone ({rate:.0f} a second), ", end="")
-        print(f"{company_s:.1f} s in company, ratio {company_s / alone_s:.2f}; a process took {most_kb // 1024} MB")
-    assert company_s < 1.2 * alone_s
+        print(f"{mixed_s:.1f} s with the rest, ratio {mixed_s / alone_s:.2f}; a process took {peak_kb // 1024} MB")
+    assert mixed_s < 1.2 * alone_s
 
 
-async def took(directory: Path, healthy: Sequence[str], sick: Sequence[str], each: int) -> tuple[float, int]:
+async def measure_delivery(
+    directory: Path, healthy: Sequence[str], unhealthy: Sequence[str], per_domain: int
+) -> tuple[float, int]:
     """Return the seconds until all mail to *healthy* has arrived, and the memory of the largest process in KB."""
     directory.mkdir()
     async with TimedMx() as mx, TimedMx(Script(replies={"banner": b"421 4.3.2 too busy\r\n"})) as busy:
         ports = {"busy.example": busy.port, "dead.example": 1}
-        everybody = [*healthy, *sick]
-        entries = [override(domain, ports.get(domain, mx.port)) for domain in everybody]
+        all_domains = [*healthy, *unhealthy]
+        rules = [override(domain, ports.get(domain, mx.port)) for domain in all_domains]
         instance = Instance(directory, {"retry-interval": 600})
-        await asyncio.to_thread(instance.prepare, 2, [*entries, throttle("throttled.example", messages_per_minute=60)])
-        await instance.publish(message(f"user{n}@{domain}") for n in range(each) for domain in everybody)
+        await asyncio.to_thread(instance.prepare, 2, [*rules, throttle("throttled.example", messages_per_minute=60)])
+        await instance.publish(message(f"user{n}@{domain}") for n in range(per_domain) for domain in all_domains)
         try:
             await asyncio.to_thread(instance.start, 2)
             await until(lambda: bool(mx.mail))
             begin = mx.mail.times[0]
-            await until(lambda: arrived(mx) == each * len(healthy), 1800)
+            await until(lambda: unthrottled_count(mx) == per_domain * len(healthy), 1800)
             return time.monotonic() - begin, max(memory_kb(process.process.pid) for process in instance.processes)
         except BaseException:
-            instance.tell()
+            instance.print_logs()
             raise
         finally:
             await asyncio.to_thread(instance.stop)
 
 
-def arrived(mx: FakeMx) -> int:
-    """How many messages came that no limit holds back."""
+def unthrottled_count(mx: FakeMx) -> int:
+    """Return the number of messages delivered to unthrottled domains."""
     return sum("throttled" not in mail.commands[1] for mail in mx.mail)
 
 
 def memory_kb(pid: int) -> int:
-    """The most memory that a process had so far."""
+    """Return the peak resident memory of a process."""
     [line] = [line for line in Path(f"/proc/{pid}/status").read_text().splitlines() if line.startswith("VmHWM")]
     return int(line.split()[1])
 
@@ -331,8 +320,8 @@ def override(domain: str, port: int) -> DnsOverride:
     return DnsOverride(created_at=NOW, domain=domain, hosts=(OverrideHost("127.0.0.1", port),))
 
 
-async def test_each_message_leaves_from_its_source_with_its_name(tmp_path: Path) -> None:
-    """``ips`` before pool before mapped address before default; a pool by weight; EHLO tells the source's name."""
+async def test_source_ip_follows_ips_pool_or_default_and_sets_ehlo_name(tmp_path: Path) -> None:
+    """``ips`` takes precedence over ``pool``, and pool members are chosen by weight."""
     pool = Pool(created_at=NOW, name="bulk", members=(PoolMember("127.0.0.4", 3), PoolMember("127.0.0.5", 1)))
     names = [Source(ip=f"127.0.0.{n}", ehlo_name=f"out{n}.test", created_at=NOW) for n in range(2, 10)]
     async with (
@@ -344,34 +333,33 @@ async def test_each_message_leaves_from_its_source_with_its_name(tmp_path: Path)
             "default": {}, "ips": {"ips": ["127.0.0.6", "127.0.0.7"]}, "pool": {"pool": "bulk"},
             "both": {"ips": ["127.0.0.8"], "pool": "bulk"}, "mapped": mapped,
         }  # fmt: skip
-        wanted = [(kind, n) for kind in kinds for n in range(240 if kind == "pool" else 20)]
-        await instance.publish(message(f"{kind}{n}@example.com", **kinds[kind]) for kind, n in wanted)
-        await until(lambda: len(mx.mail) == len(wanted))
-        assert used(mx, "default") == {"127.0.0.2", "127.0.0.3"}
-        assert used(mx, "ips") == {"127.0.0.6", "127.0.0.7"}
-        assert used(mx, "both") == {"127.0.0.8"}
-        assert used(mx, "mapped") == {"127.0.0.9"}
-        shares = Counter(mail.client_ip for mail in mail_of(mx, "pool"))
+        expected = [(kind, n) for kind in kinds for n in range(240 if kind == "pool" else 20)]
+        await instance.publish(message(f"{kind}{n}@example.com", **kinds[kind]) for kind, n in expected)
+        await until(lambda: len(mx.mail) == len(expected))
+        assert source_ips(mx, "default") == {"127.0.0.2", "127.0.0.3"}
+        assert source_ips(mx, "ips") == {"127.0.0.6", "127.0.0.7"}
+        assert source_ips(mx, "both") == {"127.0.0.8"}
+        assert source_ips(mx, "mapped") == {"127.0.0.9"}
+        shares = Counter(mail.client_ip for mail in mail_for_case(mx, "pool"))
         assert set(shares) == {"127.0.0.4", "127.0.0.5"}
         assert 150 <= shares["127.0.0.4"] <= 210
         for mail in mx.mail:
             assert mx.dialogs[mail.connection][0] == f"EHLO out{mail.client_ip[-1]}.test"
 
 
-def mail_of(mx: FakeMx, kind: str) -> list[Mail]:
+def mail_for_case(mx: FakeMx, kind: str) -> list[Mail]:
     return [mail for mail in mx.mail if mail.commands[1].startswith(f"RCPT TO:<{kind}")]
 
 
-def used(mx: FakeMx, kind: str) -> set[str]:
-    return {mail.client_ip for mail in mail_of(mx, kind)}
+def source_ips(mx: FakeMx, kind: str) -> set[str]:
+    return {mail.client_ip for mail in mail_for_case(mx, kind)}
 
 
-async def test_sites_that_are_counted_together_get_their_own_mail(tmp_path: Path) -> None:
-    """A cap over all sites is one number, and not one connection for all of them."""
-    every = Throttle(created_at=NOW, scope=Scope(), limits=Limits(connections=2), one_for_sites=True)
+async def test_connection_limit_shared_by_all_sites_still_sends_mail_to_correct_server(tmp_path: Path) -> None:
+    all_sites = Throttle(created_at=NOW, scope=Scope(), limits=Limits(connections=2), one_for_sites=True)
     async with TimedMx() as one, TimedMx() as two:
-        entries = [every, override("one.example", one.port), override("two.example", two.port)]
-        async with delivering(tmp_path, one, *entries, processes=1, smtp_sink_address="") as instance:
+        rules = [all_sites, override("one.example", one.port), override("two.example", two.port)]
+        async with delivering(tmp_path, one, *rules, processes=1, smtp_sink_address="") as instance:
             await instance.publish(message(f"user{n}@{site}.example") for n in range(20) for site in ("one", "two"))
             await until(lambda: len(one.mail) + len(two.mail) == 40)
         for mx, domain in ((one, "one.example"), (two, "two.example")):

@@ -1,7 +1,7 @@
-"""Every ``x-mq-*`` field: what it changes, seen at the mail host or in the queues.
+"""The effect of every ``x-mq-*`` header, observed at the remote server or in the result queues.
 
-A table with a case for every field there is; one that is added fails here until its effect is shown. All of it goes by
-SMTP through one relay to ``mtaq sink``. ``test_message_properties`` does the same for the JSON of the outbox.
+Each header needs an entry in ``CASES``. All messages go by SMTP through one relay to ``mtaq sink``.
+``test_message_properties.py`` does the same for outbox JSON properties.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from tests.support.instance import Relay
 from tests.support.raw_smtp import RawSmtpClient
 
 
-class Passage:
-    """What became of all that was sent through the relay: by recipient's local part.
+class Observations:
+    """The outcome of all messages sent through the relay, by the recipient's local part.
 
     Attributes:
-        notes: Of the sink.
-        others: Of the other sink, which is a smarthost.
-        contents: At the sink.
-        results: JSON of the queue of results.
-        queues: The same of every other queue that a field names, by queue.
-        retries: Copies of transient results.
+        notes: The sink's transaction records.
+        smarthost_notes: The records of the second sink, which acts as a smarthost.
+        contents: The messages that the sink received.
+        results: The JSON in the results queue.
+        queues: The JSON in the queues that headers name, by queue.
+        retries: The JSON in the retry queue.
     """
 
     def __init__(self) -> None:
         self.notes: dict[str, dict[str, Any]] = {}
-        self.others: dict[str, dict[str, Any]] = {}
+        self.smarthost_notes: dict[str, dict[str, Any]] = {}
         self.contents: list[bytes] = []
         self.results: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
         self.retries: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
@@ -44,7 +44,7 @@ class Passage:
 
     @property
     def delayed_until(self) -> str:
-        """When the delayed one was to go, by its own JSON."""
+        """The scheduled time of the delayed message, according to its JSON."""
         return str(self.results["delayed"][0]["nextattempt"]["time"])
 
     def last(self, name: str) -> dict[str, Any]:
@@ -54,15 +54,15 @@ class Passage:
         return attempt
 
 
-Check = Callable[[Passage], bool]
+Check = Callable[[Observations], bool]
 
-#: Field → what is sent (other fields with it, if it needs them) and what must be seen.
-ORDERS: dict[str, tuple[Mapping[str, str], Check]] = {
+#: For each header: the other headers that it needs, and a check of its effect.
+CASES: dict[str, tuple[Mapping[str, str], Check]] = {
     "envelope": ({}, lambda seen: seen.notes["envelope"]["reverse-path"] == "joan@example.org"),
     "ip": ({}, lambda seen: seen.notes["ip"]["remote-ip"] == "127.0.0.5"),
     "pool": ({}, lambda seen: seen.notes["pool"]["remote-ip"] == "127.0.0.6"),
     "tag": ({}, lambda seen: seen.results["tag"][0]["tags"] == ["spring"]),
-    "delayed": ({}, lambda seen: _second(seen.notes["delayed"]["time"]) >= _second(seen.delayed_until)),
+    "delayed": ({}, lambda seen: _parse_time(seen.notes["delayed"]["time"]) >= _parse_time(seen.delayed_until)),
     "maxdelivertime": ({}, lambda seen: "could not be delivered by" in seen.last("maxdelivertime")["description"]),
     "maxattempts": ({}, lambda seen: seen.last("maxattempts")["description"].startswith("giving up after 1 attempt")),
     "retries": ({"maxattempts": "2"}, lambda seen: seen.last("retries")["attempt"] == 2),
@@ -72,23 +72,23 @@ ORDERS: dict[str, tuple[Mapping[str, str], Check]] = {
     "keepmime": ({}, lambda seen: "Subject: hi" in seen.results["keepmime"][0]["mime"]),
     "priority": ({}, lambda seen: seen.results["priority"][0]["priority"] == 9),
     "security": ({}, lambda seen: seen.retries["security"][0]["results"][0]["state"] == "starttls"),
-    "results-queue": ({}, lambda seen: _is_about("results-queue", seen.queues["mine.results"])),
-    "success-queue": ({}, lambda seen: _is_about("success-queue", seen.queues["mine.success"])),
-    "failure-queue": ({}, lambda seen: _is_about("failure-queue", seen.queues["mine.failure"])),
-    "retry-queue": ({}, lambda seen: _is_about("retry-queue", seen.queues["mine.retry"])),
+    "results-queue": ({}, lambda seen: _has_only_recipient("results-queue", seen.queues["mine.results"])),
+    "success-queue": ({}, lambda seen: _has_only_recipient("success-queue", seen.queues["mine.success"])),
+    "failure-queue": ({}, lambda seen: _has_only_recipient("failure-queue", seen.queues["mine.failure"])),
+    "retry-queue": ({}, lambda seen: _has_only_recipient("retry-queue", seen.queues["mine.retry"])),
     "dsn-queue": ({}, lambda seen: "dsn-queue@example.com" in seen.queues["mine.dsn"][0]["mime"]),
-    "smarthost-hostname": ({"smarthost-port": "OTHER"}, lambda seen: "smarthost-hostname" in seen.others),
-    "smarthost-port": ({"smarthost-hostname": "127.0.0.1"}, lambda seen: "smarthost-port" in seen.others),
+    "smarthost-hostname": ({"smarthost-port": "OTHER"}, lambda seen: "smarthost-hostname" in seen.smarthost_notes),
+    "smarthost-port": ({"smarthost-hostname": "127.0.0.1"}, lambda seen: "smarthost-port" in seen.smarthost_notes),
     "smarthost-username": (
         {"smarthost-hostname": "127.0.0.1", "smarthost-port": "OTHER", "smarthost-password": "secret"},
-        lambda seen: seen.others["smarthost-username"]["user"] == "ada"),
+        lambda seen: seen.smarthost_notes["smarthost-username"]["user"] == "ada"),
     "smarthost-password": (
         {"smarthost-hostname": "127.0.0.1", "smarthost-port": "OTHER", "smarthost-username": "ada"},
-        lambda seen: seen.others["smarthost-password"]["user"] == "ada"),
-    "dsn-notify": ({}, lambda seen: _recipient(seen, "dsn-notify")["notify"] == ["DELAY"]),
-    "dsn-ret": ({}, lambda seen: _asked(seen, "dsn-ret")["ret"] == "FULL"),
-    "dsn-orcpt": ({}, lambda seen: _recipient(seen, "dsn-orcpt")["orcpt"] == "rfc822;robert@example.com"),
-    "dsn-envid": ({}, lambda seen: _asked(seen, "dsn-envid")["envid"] == "q-1"),
+        lambda seen: seen.smarthost_notes["smarthost-password"]["user"] == "ada"),
+    "dsn-notify": ({}, lambda seen: _recipient_dsn(seen, "dsn-notify")["notify"] == ["DELAY"]),
+    "dsn-ret": ({}, lambda seen: _dsn_parameters(seen, "dsn-ret")["ret"] == "FULL"),
+    "dsn-orcpt": ({}, lambda seen: _recipient_dsn(seen, "dsn-orcpt")["orcpt"] == "rfc822;robert@example.com"),
+    "dsn-envid": ({}, lambda seen: _dsn_parameters(seen, "dsn-envid")["envid"] == "q-1"),
     "order-id": ({}, lambda seen: seen.results["order-id"][0]["order-id"] == "A-1001"),
 }  # fmt: skip
 
@@ -112,38 +112,38 @@ rcpt to=dsn-queue@*: 550 5.1.1 no such user
 """
 
 
-def _second(text: str) -> datetime:
+def _parse_time(text: str) -> datetime:
     return datetime.fromisoformat(text).replace(tzinfo=UTC, microsecond=0)
 
 
-def _is_about(name: str, messages: Sequence[Mapping[str, Any]]) -> bool:
+def _has_only_recipient(name: str, messages: Sequence[Mapping[str, Any]]) -> bool:
     return [message["recipient"] for message in messages] == [f"{name}@example.com"]
 
 
-def _asked(seen: Passage, name: str) -> dict[str, Any]:
-    asked: dict[str, Any] = seen.notes[name]["dsn"]
-    return asked
+def _dsn_parameters(seen: Observations, name: str) -> dict[str, Any]:
+    parameters: dict[str, Any] = seen.notes[name]["dsn"]
+    return parameters
 
 
-def _recipient(seen: Passage, name: str) -> dict[str, Any]:
-    asked: dict[str, Any] = _asked(seen, name)["recipients"][f"{name}@example.com"]
-    return asked
+def _recipient_dsn(seen: Observations, name: str) -> dict[str, Any]:
+    parameters: dict[str, Any] = _dsn_parameters(seen, name)["recipients"][f"{name}@example.com"]
+    return parameters
 
 
-def test_every_field_has_a_case() -> None:
-    """And one that is in no table stands for all others."""
-    assert set(ORDERS) == {*HEADER_SPECS, "order-id"}
-    assert set(ORDERS) == {*VALUES, "delayed"}
+def test_every_x_mq_header_has_a_test_case() -> None:
+    """``order-id`` represents custom headers, which have no entry in ``HEADER_SPECS``."""
+    assert set(CASES) == {*HEADER_SPECS, "order-id"}
+    assert set(CASES) == {*VALUES, "delayed"}
 
 
 @pytest.fixture(scope="module")
-def passage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Passage]:
-    """Send a message for each field through a relay, and return what became of them."""
+def observed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Observations]:
+    """Send one message per header through a relay, and return the outcomes."""
     directory = tmp_path_factory.mktemp("fields")
     (directory / "sink").mkdir()
     (directory / "other").mkdir()
     sink = RunningSink(directory / "sink", script=SCRIPT)
-    other = RunningSink(directory / "other", script="certificate: self-signed\nlogin: ada:secret")
+    smarthost = RunningSink(directory / "other", script="certificate: self-signed\nlogin: ada:secret")
     address = f"embedded://{directory / 'queue'}"
     relay = Relay(
         directory, address, smtp_threads=1, rabbitmq_inbox="outbox", rabbitmq_results="results", rabbitmq_retry="retry",
@@ -154,20 +154,22 @@ def passage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Passage]:
         run_cli("pool", "add", "bulk", "127.0.0.6", "--config", str(relay.configuration)).check_returncode()
         relay.start()
         relay.wait_ready()
-        _send_all(relay.port, str(other.port))
-        yield _seen(address, sink, other)
+        _send_all(relay.port, str(smarthost.port))
+        yield _observe(address, sink, smarthost)
     finally:
         relay.cleanup()
         sink.stop()
-        other.stop()
+        smarthost.stop()
 
 
-def _send_all(port: int, other: str) -> None:
+def _send_all(port: int, smarthost: str) -> None:
     values = VALUES | {"delayed": format_time(datetime.now(UTC) + timedelta(seconds=4))}
-    for name, (company, _) in ORDERS.items():
+    for name, (companions, _) in CASES.items():
         for _ in range(2 if name == "idempotency-key" else 1):
-            fields = {name: values[name], **company}
-            header = "".join(f"X-MQ-{field}: {value.replace('OTHER', other)}\r\n" for field, value in fields.items())
+            fields = {name: values[name], **companions}
+            header = "".join(
+                f"X-MQ-{field}: {value.replace('OTHER', smarthost)}\r\n" for field, value in fields.items()
+            )
             with RawSmtpClient(port) as wire:
                 wire.send(b"EHLO client.test\r\n")
                 wire.reply()
@@ -179,36 +181,35 @@ def _send_all(port: int, other: str) -> None:
                 assert wire.reply().startswith("250")
 
 
-def _seen(address: str, sink: RunningSink, other: RunningSink) -> Passage:
-    seen = Passage()
-    #: Those that end in a queue of their own, or wait for an hour.
+def _observe(address: str, sink: RunningSink, smarthost: RunningSink) -> Observations:
+    seen = Observations()
+    #: These messages end in a queue of their own, or wait for an hour.
     elsewhere = {"results-queue", "security", "retry-queue"}
-    names = (set(ORDERS) | {"idempotency-key"}) - elsewhere
+    names = (set(CASES) | {"idempotency-key"}) - elsewhere
     with connect_queues(address) as queues:
-        wanted = len(names) + 1
-        taking = queues.consume("results")
-        for _ in range(wanted):
-            _put(seen.results, taking)
-        taking = queues.consume("retry")
+        expected_count = len(names) + 1
+        consumer = queues.consume("results")
+        for _ in range(expected_count):
+            _consume_into(seen.results, consumer)
+        consumer = queues.consume("retry")
         while not (seen.retries["security"] and seen.retries["retries"]):
-            _put(seen.retries, taking)
+            _consume_into(seen.retries, consumer)
         for queue in ("mine.results", "mine.success", "mine.failure", "mine.retry", "mine.dsn"):
             with next(iter(queues.consume(queue))) as message:
                 seen.queues[queue].append(dict(message))
-    for notes, running in ((seen.notes, sink), (seen.others, other)):
+    for notes, running in ((seen.notes, sink), (seen.smarthost_notes, smarthost)):
         notes |= {note["forward-paths"][0].partition("@")[0]: note for note in running.notes()}
     seen.contents = sink.contents()
     return seen
 
 
-def _put(where: Mapping[str, list[dict[str, Any]]], taking: Any) -> None:
-    with next(iter(taking)) as message:
-        where[message["recipient"].partition("@")[0]].append(dict(message))
+def _consume_into(by_name: Mapping[str, list[dict[str, Any]]], consumer: Any) -> None:
+    with next(iter(consumer)) as message:
+        by_name[message["recipient"].partition("@")[0]].append(dict(message))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ORDERS)
-def test_fields(name: str, passage: Passage) -> None:
-    """Each changes what the mail host sees, or what is published; no host sees the field itself."""
-    assert ORDERS[name][1](passage)
-    assert not any(b"x-mq-" in content.lower() for content in passage.contents)
+@pytest.mark.parametrize("name", CASES)
+def test_x_mq_header_takes_effect_and_is_removed_before_delivery(name: str, observed: Observations) -> None:
+    assert CASES[name][1](observed)
+    assert not any(b"x-mq-" in content.lower() for content in observed.contents)

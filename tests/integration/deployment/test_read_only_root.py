@@ -20,7 +20,7 @@ SCRIPT = """set -e
 
 @pytest.mark.peers("unshare")
 @pytest.mark.real_startup
-def test_relays_mail_and_accepts_uploads_without_tmp(tmp_path):
+def test_relay_and_console_uploads_work_on_read_only_root_without_tmp(tmp_path):
     if subprocess.run([*UNSHARE, "sh", "-c", SCRIPT, tmp_path, "true"], capture_output=True).returncode:
         pytest.skip("cannot create a mount namespace")
     sink, www_port = Sink(tmp_path, "--rule", "certificate: good"), free_port()

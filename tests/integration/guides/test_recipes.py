@@ -40,10 +40,10 @@ def blocks(title: str, language: str = "") -> list[str]:
     return [text for name, text in found if name == language]
 
 
-class Kitchen:
-    """A recipe, moved into a folder: its ports, its folders and its mail hosts are here."""
+class RecipeRelay:
+    """A relay configured from a recipe, with its ports, directories and servers replaced by local ones."""
 
-    def __init__(self, directory: Path, title: str, **replaced: object) -> None:
+    def __init__(self, directory: Path, title: str, **overrides: object) -> None:
         self.directory, self.title, self.port = directory, title, free_port()
         self.log = directory / "log" / "mtaq.log"
         (directory / "log").mkdir()
@@ -52,38 +52,44 @@ class Kitchen:
         options = dict(re.findall(r"^([\w-]+): *(.*)$", text, re.MULTILINE))
         assert options.pop("user") == "mtaq"
         options |= {"smtp-port": str(self.port), "data-directory": "/var/lib/mtaq", "run-directory": f"{directory}/run"}
-        options |= {key.replace("_", "-"): str(value) for key, value in replaced.items()}
+        options |= {key.replace("_", "-"): str(value) for key, value in overrides.items()}
         self.configuration = directory / "mtaq.conf"
-        self.configuration.write_text(self.here("".join(f"{key}: {value}\n" for key, value in options.items())))
+        self.configuration.write_text(self.localize("".join(f"{key}: {value}\n" for key, value in options.items())))
         program = directory / "bin" / "mtaq"
         program.parent.mkdir()
         program.write_text(f'#!/bin/sh\nexec {sys.executable} -m mtaq --config {self.configuration} "$@"\n')
         program.chmod(0o755)
         self.relay = Program(directory, "relay", "run", "--config", str(self.configuration))
 
-    def here(self, text: str) -> str:
-        """The folders of the page are in ours, its source addresses are loopback's."""
+    def localize(self, text: str) -> str:
+        """Replace the recipe's directories with temporary ones, and its source IPs with loopback IPs."""
         text = text.replace("/var/lib/mtaq", f"{self.directory}/lib").replace("/var/log/mtaq", f"{self.directory}/log")
         return re.sub(r"\b192\.0\.2\.(\d+)\b", r"127.0.0.\1", text)
 
     def run(self, script: str) -> str:
-        """Run commands of the page, where ``mtaq`` is this relay; return what they print."""
+        """Run a recipe's shell commands against this relay, and return their output."""
         paths = f"{self.directory}/bin:{os.environ['PATH']}"
-        done = subprocess.run(["bash", "-euo", "pipefail", "-c", self.here(script)], capture_output=True, text=True,
-                              check=False, cwd=ROOT, env=os.environ | {"PATH": paths})  # fmt: skip
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        result = subprocess.run(
+            ["bash", "-euo", "pipefail", "-c", self.localize(script)],
+            capture_output=True,
+            text=True,
+            check=False,
+            cwd=ROOT,
+            env=os.environ | {"PATH": paths},
+        )
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
 
-    def __enter__(self) -> Kitchen:
+    def __enter__(self) -> RecipeRelay:
         assert "the configuration is valid" in self.run("mtaq config check")
         self.relay.start()
-        wait_until(self.listens, f"the relay to listen: {self.relay.log}")
+        wait_until(self.is_listening, f"the relay to listen: {self.relay.log}")
         return self
 
     def __exit__(self, *_: object) -> None:
         self.relay.cleanup()
 
-    def listens(self) -> bool:
+    def is_listening(self) -> bool:
         assert self.relay.process is not None
         assert self.relay.process.poll() is None, self.relay.log.read_text()[-4000:]
         try:
@@ -95,7 +101,6 @@ class Kitchen:
 
 @pytest.fixture
 def sink(tmp_path: Path) -> Iterator[Sink]:
-    """Takes all mail."""
     sink = Sink(tmp_path)
     sink.start()
     yield sink
@@ -106,27 +111,26 @@ def to_sink(sink: Sink) -> dict[str, Any]:
     return {"smtp_sink_address": "127.0.0.1", "smtp_sink_port": sink.port}
 
 
-def test_application(tmp_path: Path) -> None:
-    """Mail to the application's domain is posted to its web service, mail to others is refused."""
+def test_web_application_recipe_posts_local_mail_and_rejects_other_domains(tmp_path: Path) -> None:
     title = "Inbound mail to a web application"
     posted: list[tuple[str, bytes]] = []
 
     class Service(http.server.BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             posted.append((self.path, self.rfile.read(int(self.headers["Content-Length"]))))
-            self.send_response(503 if len(posted) == 1 else 200)  # away at first
+            self.send_response(503 if len(posted) == 1 else 200)  # fail the first request
             self.end_headers()
 
-    with http.server.HTTPServer(("127.0.0.1", 0), Service) as server, Kitchen(tmp_path, title) as kitchen:
+    with http.server.HTTPServer(("127.0.0.1", 0), Service) as server, RecipeRelay(tmp_path, title) as recipe:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        kitchen.run(blocks(title, "sh")[0])
+        recipe.run(blocks(title, "sh")[0])
         (script,) = blocks(title, "python")
         script = script.replace("127.0.0.1:8000", f"127.0.0.1:{server.server_port}")
         consumer = subprocess.Popen([sys.executable, "-c", script],
-                                    env=os.environ | {"MTAQ_RABBITMQ_ADDRESS": kitchen.address})  # fmt: skip
+                                    env=os.environ | {"MTAQ_RABBITMQ_ADDRESS": recipe.address})  # fmt: skip
         try:
-            wait_until(lambda: accepted(kitchen.port, "orders@app.example.com"), "the local address to be known")
-            assert not accepted(kitchen.port, "orders@example.net")
+            wait_until(lambda: is_accepted(recipe.port, "orders@app.example.com"), "the local address to be known")
+            assert not is_accepted(recipe.port, "orders@example.net")
             wait_until(lambda: len(posted) > 1, "the service to get it")
         finally:
             consumer.terminate()
@@ -136,7 +140,7 @@ def test_application(tmp_path: Path) -> None:
     assert posted[1][1].endswith(b"Subject: hello\r\n\r\nhello\r\n")
 
 
-def accepted(port: int, recipient: str) -> bool:
+def is_accepted(port: int, recipient: str) -> bool:
     with smtplib.SMTP("127.0.0.1", port, timeout=60) as client:
         try:
             client.sendmail("a@example.org", recipient, "Subject: hello\r\n\r\nhello\r\n")
@@ -145,35 +149,34 @@ def accepted(port: int, recipient: str) -> bool:
     return True
 
 
-def test_office(tmp_path: Path) -> None:
-    """Mail goes to the smarthost, after a login."""
+def test_office_relay_recipe_authenticates_to_smarthost(tmp_path: Path) -> None:
     title = "Office relay with a smarthost"
     sink = Sink(tmp_path, "--rule", "certificate: good", "--rule", "login: office@example.com:secret")
     sink.start()
     try:
         changes = {"smarthost": "127.0.0.1", "smarthost_port": sink.port, "smarthost_security": "required"}
-        with Kitchen(tmp_path, title, **changes) as kitchen:
-            kitchen.run(blocks(title, "sh")[0])
+        with RecipeRelay(tmp_path, title, **changes) as recipe:
+            recipe.run(blocks(title, "sh")[0])
             wait_until(sink.notes, "the smarthost to get it")
     finally:
         sink.cleanup()
     assert sink.notes()[0]["user"] == "office@example.com"
 
 
-def test_newsletter(tmp_path: Path, sink: Sink) -> None:
-    """Mail of the pool leaves from one of its addresses, under a warm-up."""
+def test_newsletter_recipe_sends_from_pool_ip_under_warm_up(tmp_path: Path, sink: Sink) -> None:
     title = "Newsletter with IP warm-up"
-    with Kitchen(tmp_path, title, **to_sink(sink)) as kitchen:
-        kitchen.run(blocks(title, "sh")[0])
+    with RecipeRelay(tmp_path, title, **to_sink(sink)) as recipe:
+        recipe.run(blocks(title, "sh")[0])
         wait_until(sink.notes, "the newsletter to arrive")
-        assert "50" in kitchen.run("mtaq warm-up list")
+        assert "50" in recipe.run("mtaq warm-up list")
     assert re.search(r"127\.0\.0\.1[1-4]\b", str(sink.notes()[0]))
     assert b"X-MQ-Pool" not in sink.contents()[0]
 
 
 @pytest.mark.rabbitmq
-def test_existing_rabbitmq(tmp_path: Path, sink: Sink, rabbitmq: RabbitNode) -> None:
-    """mtaq has a vhost of its own in a RabbitMQ that serves others; the compose file says the same."""
+def test_existing_rabbitmq_recipe_relays_through_its_own_vhost(
+    tmp_path: Path, sink: Sink, rabbitmq: RabbitNode
+) -> None:
     title = "Existing RabbitMQ in Docker"
     commands = [line.split(" rabbitmqctl ")[1].replace("'", "").split() for line in blocks(title, "sh")[0].splitlines()]
     (text,) = blocks(title, "yaml")
@@ -187,28 +190,26 @@ def test_existing_rabbitmq(tmp_path: Path, sink: Sink, rabbitmq: RabbitNode) -> 
     try:
         for command in commands:
             rabbitmq.ctl(*command)
-        with Kitchen(tmp_path, title, rabbitmq_address=address, **to_sink(sink)) as kitchen:
-            kitchen.run("printf 'Subject: hello\\n\\nhello\\n' | mtaq send you@example.org")
+        with RecipeRelay(tmp_path, title, rabbitmq_address=address, **to_sink(sink)) as recipe:
+            recipe.run("printf 'Subject: hello\\n\\nhello\\n' | mtaq send you@example.org")
             wait_until(sink.notes, "the message to arrive")
     finally:
         rabbitmq.ctl("delete_vhost", "mail")
         rabbitmq.ctl("delete_user", "mtaq")
 
 
-def test_mailerq(tmp_path: Path, sink: Sink) -> None:
-    """The file of a MailerQ, without what the check names, runs; its JSON is delivered."""
+def test_mailerq_migration_recipe_delivers_mail(tmp_path: Path, sink: Sink) -> None:
     title = "Migrating from MailerQ"
-    with Kitchen(tmp_path, title, rabbitmq_address=f"embedded://{tmp_path}/queue", **to_sink(sink)) as kitchen:
-        kitchen.run(blocks(title, "sh")[0])
+    with RecipeRelay(tmp_path, title, rabbitmq_address=f"embedded://{tmp_path}/queue", **to_sink(sink)) as recipe:
+        recipe.run(blocks(title, "sh")[0])
         wait_until(sink.notes, "the message to arrive")
 
 
-def test_why(tmp_path: Path, sink: Sink) -> None:
-    """From the recipient alone to what became of the message."""
-    with Kitchen(tmp_path, "Newsletter with IP warm-up", **to_sink(sink)) as kitchen:
-        kitchen.run("printf 'Subject: hello\\n\\nhello\\n' | mtaq send you@example.org")
-        wait_until(lambda: "delivery.delivered" in kitchen.log.read_text(), "the delivery to be in the log")
-        assert "Delivered on the first attempt" in kitchen.run(blocks("Finding a missing message", "sh")[0])
+def test_missing_message_recipe_finds_trace_by_recipient(tmp_path: Path, sink: Sink) -> None:
+    with RecipeRelay(tmp_path, "Newsletter with IP warm-up", **to_sink(sink)) as recipe:
+        recipe.run("printf 'Subject: hello\\n\\nhello\\n' | mtaq send you@example.org")
+        wait_until(lambda: "delivery.delivered" in recipe.log.read_text(), "the delivery to be in the log")
+        assert "Delivered on the first attempt" in recipe.run(blocks("Finding a missing message", "sh")[0])
 
 
 @pytest.fixture
@@ -228,54 +229,52 @@ def submit(port: int, sender: str, *recipients: str) -> None:
                 client.sendmail(sender, recipient, f"From: Ada <{sender}>\r\nTo: {recipient}\r\n\r\nhello\r\n")
 
 
-async def diagnose(kitchen: Kitchen) -> list[Any]:
-    settings = load(path=str(kitchen.configuration), environ={}, overrides=())
+async def diagnose(recipe: RecipeRelay) -> list[Any]:
+    settings = load(path=str(recipe.configuration), environ={}, overrides=())
     return [finding async for finding in check_routes(settings, {})]
 
 
-def test_microsoft_365(tmp_path: Path, provider: ProviderSink) -> None:
-    """No message bounces under Microsoft's limits, with time running 200 times faster, across an exhausted quota."""
+def test_microsoft_365_recipe_bounces_nothing_under_provider_limits(tmp_path: Path, provider: ProviderSink) -> None:
+    """The limits run 200 times faster than real time, and the quota runs out halfway."""
     count, speedup = 500 if LONG else 60, 200
     provider.sender, provider.max_concurrent, provider.quota = "office@example.com", 3, count // 2
     provider.max_per_minute, provider.minute_s = 30, 60 / speedup
     changes = {"smarthost": provider.address, "smarthost_oauth2_token_url": provider.tokens.url, "retry_interval": 2}
     recipients = [f"user{number}@example.org" for number in range(count)]
-    with Kitchen(tmp_path, "Microsoft 365", **changes) as kitchen:
-        kitchen.run(f"mtaq throttle add --site 127.0.0.1 --messages {30 * speedup}")
-        submit(kitchen.port, "scanner@lan.example", *recipients)
-        wait_until(lambda: "delivery.route_paused" in kitchen.log.read_text(), "the quota to pause the route")
+    with RecipeRelay(tmp_path, "Microsoft 365", **changes) as recipe:
+        recipe.run(f"mtaq throttle add --site 127.0.0.1 --messages {30 * speedup}")
+        submit(recipe.port, "scanner@lan.example", *recipients)
+        wait_until(lambda: "delivery.route_paused" in recipe.log.read_text(), "the quota to pause the route")
         assert len(provider.mail) == count // 2
         provider.quota = count
         wait_until(lambda: len(provider.mail) >= count, "all messages to arrive")
-        assert [finding.severity for finding in asyncio.run(diagnose(kitchen))] == [OK]
+        assert [finding.severity for finding in asyncio.run(diagnose(recipe))] == [OK]
         provider.tokens.client_secret = "rotated"
-        assert [finding.severity for finding in asyncio.run(diagnose(kitchen))] == [ERROR]
+        assert [finding.severity for finding in asyncio.run(diagnose(recipe))] == [ERROR]
     assert sorted(recipient for mail in provider.mail for recipient in mail.recipients) == sorted(recipients)
     assert provider.rejections["concurrency"] == provider.rejections["sender"] == 0
     assert email.message_from_bytes(provider.mail[0].content)["Reply-To"] == "Ada <scanner@lan.example>"
     assert provider.tokens.requests[0]["scope"] == "https://outlook.office365.com/.default"
-    log = kitchen.log.read_text()
+    log = recipe.log.read_text()
     assert "delivery.failed" not in log
     assert not any(secret in log for secret in ("my-client-secret", *provider.tokens.issued))
 
 
-def test_gmail(tmp_path: Path, provider: ProviderSink) -> None:
-    """The refresh token buys an access token."""
+def test_gmail_recipe_authenticates_with_oauth2_refresh_token(tmp_path: Path, provider: ProviderSink) -> None:
     changes = {"smarthost": provider.address, "smarthost_oauth2_token_url": provider.tokens.url}
-    with Kitchen(tmp_path, "Gmail", **changes) as kitchen:
-        submit(kitchen.port, "scanner@lan.example", "you@example.org")
+    with RecipeRelay(tmp_path, "Gmail", **changes) as recipe:
+        submit(recipe.port, "scanner@lan.example", "you@example.org")
         (mail,) = wait_until(lambda: provider.mail, "the message to arrive")
     assert (mail.user, mail.sender) == ("office@example.com", "office@example.com")
     assert [request["grant_type"] for request in provider.tokens.requests] == ["refresh_token"]
 
 
-def test_ses(tmp_path: Path, provider: ProviderSink) -> None:
-    """Mail keeps its sender, and a bounce gets a verified one."""
+def test_ses_recipe_keeps_sender_and_uses_verified_sender_for_bounces(tmp_path: Path, provider: ProviderSink) -> None:
     provider.passwords["my-smtp-user"] = "my-smtp-password"
-    kitchen = Kitchen(tmp_path, "Amazon SES", smarthost=provider.address)
-    kitchen.run(blocks("Amazon SES", "sh")[0].replace("email-smtp.eu-west-1.amazonaws.com", provider.address))
-    with kitchen:
-        submit(kitchen.port, "ada@example.com", "you@example.org", "unknown@example.org")
+    recipe = RecipeRelay(tmp_path, "Amazon SES", smarthost=provider.address)
+    recipe.run(blocks("Amazon SES", "sh")[0].replace("email-smtp.eu-west-1.amazonaws.com", provider.address))
+    with recipe:
+        submit(recipe.port, "ada@example.com", "you@example.org", "unknown@example.org")
         wait_until(lambda: len(provider.mail) == 2, "the message and the bounce to arrive")
     assert {(mail.sender, *mail.recipients) for mail in provider.mail} == {
         ("ada@example.com", "you@example.org"),
@@ -283,25 +282,27 @@ def test_ses(tmp_path: Path, provider: ProviderSink) -> None:
     }
 
 
-def test_smarthost_per_sender(tmp_path: Path, provider: ProviderSink) -> None:
-    """Two logins share a host. Correcting a password releases the mail that its route's pause held."""
+def test_per_sender_smarthost_recipe_pauses_only_route_with_bad_password(
+    tmp_path: Path, provider: ProviderSink
+) -> None:
+    """The two routes share a host. Mail flows again once the password is corrected."""
     title = "A smarthost per sender"
     provider.passwords |= {"shop": "shop-password", "billing": "billing-password"}
     script = blocks(title, "sh")[0].replace("smtp.example.net:587", provider.address)
-    kitchen = Kitchen(tmp_path, title, smtp_hostname="relay.test")
-    kitchen.run(script.replace("billing-password", "expired"))
-    config = f"--config={kitchen.configuration}"
-    with kitchen:
-        submit(kitchen.port, "billing@shop.example", "first@example.org")
+    recipe = RecipeRelay(tmp_path, title, smtp_hostname="relay.test")
+    recipe.run(script.replace("billing-password", "expired"))
+    config = f"--config={recipe.configuration}"
+    with recipe:
+        submit(recipe.port, "billing@shop.example", "first@example.org")
         wait_until(lambda: "535" in run_cli("pause", "list", config).stdout, "the route to be paused")
-        submit(kitchen.port, "billing@shop.example", "second@example.org")
-        submit(kitchen.port, "orders@shop.example", "third@example.org")
+        submit(recipe.port, "billing@shop.example", "second@example.org")
+        submit(recipe.port, "orders@shop.example", "third@example.org")
         wait_until(lambda: provider.mail, "the other route to deliver")
         assert run_cli("resume", "--route=billing", config).returncode == 0
-        wait_until(lambda: kitchen.log.read_text().count("delivery.route_paused") == 2, "the probe to be rejected")
+        wait_until(lambda: recipe.log.read_text().count("delivery.route_paused") == 2, "the probe to be rejected")
         wait_until(lambda: "535" in run_cli("pause", "list", config).stdout, "the route to be paused again")
-        submit(kitchen.port, "billing@shop.example", "fourth@example.org")
-        kitchen.run(script)
+        submit(recipe.port, "billing@shop.example", "fourth@example.org")
+        recipe.run(script)
         wait_until(lambda: len(provider.mail) == 2, "the held message to arrive")
     assert [(mail.user, *mail.recipients) for mail in provider.mail] == [
         ("shop", "third@example.org"),
@@ -310,16 +311,15 @@ def test_smarthost_per_sender(tmp_path: Path, provider: ProviderSink) -> None:
     assert provider.rejections["login"] == 2
 
 
-def test_ipv4_only(tmp_path: Path) -> None:
-    """A destination that prefers IPv6 is reached over IPv4."""
+def test_ipv4_only_recipe_ignores_ipv6_address_of_destination(tmp_path: Path) -> None:
     port = free_port()
     sink = Sink(tmp_path, "--listen", f"[::1]:{port}")
     sink.start()
     try:
-        kitchen = Kitchen(tmp_path, "IPv4-only delivery")
-        kitchen.run(f"mtaq dns-override add example.org '[::1]:{port}' 127.0.0.1:{sink.port}")
-        with kitchen:
-            submit(kitchen.port, "ada@example.com", "you@example.org")
+        recipe = RecipeRelay(tmp_path, "IPv4-only delivery")
+        recipe.run(f"mtaq dns-override add example.org '[::1]:{port}' 127.0.0.1:{sink.port}")
+        with recipe:
+            submit(recipe.port, "ada@example.com", "you@example.org")
             wait_until(sink.notes, "the message to arrive")
     finally:
         sink.cleanup()

@@ -1,4 +1,4 @@
-"""The resolver against a name server that misbehaves on request."""
+"""The DNS resolver, against a test server that can be told to fail."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.waiting import MAX_WAIT_S
 
 
 class Clock:
-    """A clock moved by hand."""
+    """A manually advanced clock."""
 
     now = 1000.0
 
@@ -43,260 +43,240 @@ async def server() -> AsyncIterator[DnsServer]:
         yield running
 
 
-def resolver(server: DnsServer, clock: Clock | None = None, **options: Any) -> Resolver:
+def make_resolver(server: DnsServer, clock: Clock | None = None, **options: Any) -> Resolver:
     defaults: dict[str, Any] = {"interval_s": 0.2, "attempts": 2, "hosts": Path("/nonexistent"), "min_ttl_s": 0}
     defaults["nameservers"] = (server.address,)
     return Resolver(ResolverOptions(**(defaults | options)), clock=clock or Clock())
 
 
-async def test_mail_hosts_come_by_preference(server: DnsServer) -> None:
-    """MX hosts come sorted by preference, lower case, without the last dot."""
+async def test_mx_hosts_are_sorted_by_preference_and_normalized(server: DnsServer) -> None:
     server.zones["a.test"] = {"MX": [[20, "B.a.test"], [10, "MX.a.test"]]}
-    hosts = await resolver(server).resolve_mx("A.test.")
+    hosts = await make_resolver(server).resolve_mx("A.test.")
     assert [(host.preference, host.name) for host in hosts] == [(10, "mx.a.test"), (20, "b.a.test")]
 
 
-async def test_without_mx_the_domain_itself(server: DnsServer) -> None:
-    """A domain with an address and no MX is its own mail host, of preference 0 (RFC 5321 §5.1)."""
+async def test_domain_without_mx_is_its_own_mx_host(server: DnsServer) -> None:
+    """The implicit MX has preference 0 (RFC 5321 §5.1)."""
     server.zones["a.test"] = {"AAAA": ["2001:db8::1"]}
-    hosts = await resolver(server).resolve_mx("a.test")
+    hosts = await make_resolver(server).resolve_mx("a.test")
     assert [(host.preference, host.name) for host in hosts] == [(0, "a.test")]
 
 
 @pytest.mark.parametrize(
-    "entry", ["NXDOMAIN", "NODATA", {"TXT": ["only text"]}, {"MX": [[10, "192.0.2.1"], [20, "::1"]]}]
+    "zone", ["NXDOMAIN", "NODATA", {"TXT": ["only text"]}, {"MX": [[10, "192.0.2.1"], [20, "::1"]]}]
 )
-async def test_no_mail_host(server: DnsServer, entry: Any) -> None:
-    """No such name, no MX and no address, or addresses where names must stand: there is no mail host."""
-    server.zones["a.test"] = entry
+async def test_domain_without_usable_mx_or_address_raises_no_such_domain(server: DnsServer, zone: Any) -> None:
+    server.zones["a.test"] = zone
     with pytest.raises(NoSuchDomain) as caught:
-        await resolver(server).resolve_mx("a.test")
+        await make_resolver(server).resolve_mx("a.test")
     assert not caught.value.null_mx
 
 
-async def test_null_mx(server: DnsServer) -> None:
-    """A null MX says that the domain takes no mail, whatever addresses it has (RFC 7505)."""
+async def test_null_mx_raises_no_such_domain_even_with_address_records(server: DnsServer) -> None:
+    """RFC 7505."""
     server.zones["a.test"] = {"MX": [[0, "."]], "A": ["127.0.0.1"]}
     with pytest.raises(NoSuchDomain) as caught:
-        await resolver(server).resolve_mx("a.test")
+        await make_resolver(server).resolve_mx("a.test")
     assert caught.value.null_mx
 
 
-async def test_null_mx_beside_others_is_passed_over(server: DnsServer) -> None:
-    """A dot beside a real MX host is no null MX."""
+async def test_null_mx_is_ignored_when_other_mx_records_exist(server: DnsServer) -> None:
     server.zones["a.test"] = {"MX": [[0, "."], [10, "mx.a.test"]]}
-    assert [host.name for host in await resolver(server).resolve_mx("a.test")] == ["mx.a.test"]
+    assert [host.name for host in await make_resolver(server).resolve_mx("a.test")] == ["mx.a.test"]
 
 
-@pytest.mark.parametrize("word", ["SERVFAIL", "REFUSED", "SILENT"])
-async def test_failures_are_transient(server: DnsServer, word: str) -> None:
-    """SERVFAIL, REFUSED and silence say nothing about the domain: it is tried again later."""
-    server.zones["a.test"] = word
+@pytest.mark.parametrize("failure", ["SERVFAIL", "REFUSED", "SILENT"])
+async def test_servfail_refused_and_timeout_are_transient_errors(server: DnsServer, failure: str) -> None:
+    server.zones["a.test"] = failure
     with pytest.raises(ResolverTimeout):
-        await resolver(server).resolve_mx("a.test")
+        await make_resolver(server).resolve_mx("a.test")
     with pytest.raises(ResolverTimeout):
-        await resolver(server).addresses("a.test")
+        await make_resolver(server).addresses("a.test")
 
 
-async def test_no_mx_and_no_answer_for_addresses(server: DnsServer) -> None:
-    """No MX, and silence about the addresses, is no proof that there is no mail host."""
+async def test_failed_address_lookup_for_implicit_mx_is_transient(server: DnsServer) -> None:
     server.zones["a.test"] = {"MX": "NODATA", "A": "SERVFAIL", "AAAA": "NODATA"}
     with pytest.raises(ResolverTimeout):
-        await resolver(server).resolve_mx("a.test")
+        await make_resolver(server).resolve_mx("a.test")
 
 
-async def test_referral_is_no_answer(server: DnsServer) -> None:
-    """A server that only refers to others has not said that there are no records."""
+async def test_dns_referral_is_transient_error_not_missing_records(server: DnsServer) -> None:
     server.lame = True
     with pytest.raises(ResolverTimeout):
-        await resolver(server).resolve_mx("a.test")
+        await make_resolver(server).resolve_mx("a.test")
 
 
-async def test_questions_are_repeated_as_often_as_configured(server: DnsServer) -> None:
-    """A silent server is asked `attempts` times."""
+async def test_unanswered_query_is_sent_configured_number_of_times(server: DnsServer) -> None:
     server.zones["a.test"] = "SILENT"
     with pytest.raises(ResolverTimeout):
-        await resolver(server, attempts=3, interval_s=0.05).resolve_mx("a.test")
+        await make_resolver(server, attempts=3, interval_s=0.05).resolve_mx("a.test")
     assert server.count("a.test", "MX") == 3
 
 
-async def test_lifetime_ends_the_repeats(server: DnsServer) -> None:
-    """`timeout_s` bounds all attempts together."""
+async def test_overall_timeout_limits_query_retries(server: DnsServer) -> None:
     server.zones["a.test"] = "SILENT"
     with pytest.raises(ResolverTimeout):
-        await resolver(server, attempts=100, interval_s=0.1, timeout_s=0.15).resolve_mx("a.test")
+        await make_resolver(server, attempts=100, interval_s=0.1, timeout_s=0.15).resolve_mx("a.test")
     assert server.count("a.test", "MX") <= 2
 
 
-async def test_next_server_is_asked(server: DnsServer) -> None:
-    """When one name server fails, the next one is asked, and without rotation always in this order."""
+async def test_next_nameserver_is_queried_when_first_fails(server: DnsServer) -> None:
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
     async with DnsServer({"a.test": "SERVFAIL"}) as broken:
-        asking = resolver(broken, nameservers=(broken.address, server.address), rotate=False)
-        assert await asking.addresses("a.test") == ["127.0.0.9"]
+        resolver = make_resolver(broken, nameservers=(broken.address, server.address), rotate=False)
+        assert await resolver.addresses("a.test") == ["127.0.0.9"]
         assert broken.count("a.test", "A") == 1
 
 
-async def test_rotation(server: DnsServer) -> None:
-    """With rotation both servers get their share of questions."""
+async def test_rotation_spreads_queries_evenly_across_nameservers(server: DnsServer) -> None:
     async with DnsServer({}) as other:
-        asking = resolver(server, nameservers=(server.address, other.address), rotate=True)
+        resolver = make_resolver(server, nameservers=(server.address, other.address), rotate=True)
         for number in range(10):
             with pytest.raises(NoSuchDomain):
-                await asking.resolve_mx(f"d{number}.test")
+                await resolver.resolve_mx(f"d{number}.test")
         assert len(server.queries) == len(other.queries) == 5
 
 
-async def test_tcp_after_truncation(server: DnsServer) -> None:
-    """An answer that does not fit into UDP is fetched by TCP."""
+async def test_truncated_udp_response_is_retried_over_tcp(server: DnsServer) -> None:
     server.zones["big.test"] = {"A": [f"127.0.1.{n}" for n in range(200)]}
     server.truncated.add("big.test")
-    assert len(await resolver(server).addresses("big.test")) == 200
+    assert len(await make_resolver(server).addresses("big.test")) == 200
     assert ("big.test", "A", "tcp") in server.queries
 
 
-async def test_forged_answers_are_ignored(server: DnsServer) -> None:
-    """Answers with another id or another question do not count; the true one that follows does."""
+async def test_responses_with_wrong_id_or_question_are_ignored(server: DnsServer) -> None:
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
     server.forged.add("a.test")
-    assert await resolver(server).addresses("a.test") == ["127.0.0.9"]
+    assert await make_resolver(server).addresses("a.test") == ["127.0.0.9"]
 
 
-async def test_server_without_edns(server: DnsServer) -> None:
-    """A server that does not know EDNS is asked without it."""
+async def test_query_falls_back_to_plain_dns_for_server_without_edns(server: DnsServer) -> None:
     server.without_edns = True
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
-    assert await resolver(server).addresses("a.test") == ["127.0.0.9"]
+    assert await make_resolver(server).addresses("a.test") == ["127.0.0.9"]
 
 
-async def test_aliases_are_followed(server: DnsServer) -> None:
-    """A CNAME leads to the records of its target."""
+async def test_cname_is_followed_for_mx_and_address_lookups(server: DnsServer) -> None:
     server.zones |= {"www.test": {"CNAME": ["a.test"]}, "a.test": {"MX": [[5, "mx.test"]], "A": ["127.0.0.9"]}}
-    asking = resolver(server)
-    assert [host.name for host in await asking.resolve_mx("www.test")] == ["mx.test"]
-    assert await asking.addresses("www.test") == ["127.0.0.9"]
+    resolver = make_resolver(server)
+    assert [host.name for host in await resolver.resolve_mx("www.test")] == ["mx.test"]
+    assert await resolver.addresses("www.test") == ["127.0.0.9"]
 
 
-async def test_endless_aliases_are_transient(server: DnsServer) -> None:
-    """Aliases in a circle are a failure of the zone, not an answer."""
+async def test_cname_loop_is_transient_error(server: DnsServer) -> None:
     server.zones |= {"a.test": {"CNAME": ["b.test"]}, "b.test": {"CNAME": ["a.test"]}}
     with pytest.raises(ResolverTimeout):
-        await resolver(server).resolve_mx("a.test")
+        await make_resolver(server).resolve_mx("a.test")
 
 
-async def test_addresses_ipv6_first(server: DnsServer) -> None:
-    """IPv6 comes before IPv4, in the spelling of RFC 5952; an IPv4-mapped address counts as IPv4."""
+async def test_addresses_are_normalized_with_ipv6_first(server: DnsServer) -> None:
+    """IPv6 is written as in RFC 5952, and an IPv4-mapped address counts as IPv4."""
     server.zones["a.test"] = {"A": ["127.0.0.9"], "AAAA": ["2001:DB8:0:0::1", "::ffff:127.0.0.8"]}
-    assert await resolver(server).addresses("a.test") == ["2001:db8::1", "127.0.0.8", "127.0.0.9"]
+    assert await make_resolver(server).addresses("a.test") == ["2001:db8::1", "127.0.0.8", "127.0.0.9"]
 
 
-async def test_one_family_is_enough(server: DnsServer) -> None:
-    """Addresses of one family are used although the question for the other failed."""
+async def test_ipv4_addresses_are_returned_when_aaaa_query_fails(server: DnsServer) -> None:
     server.zones["a.test"] = {"A": ["127.0.0.9"], "AAAA": "SERVFAIL"}
-    assert await resolver(server).addresses("a.test") == ["127.0.0.9"]
+    assert await make_resolver(server).addresses("a.test") == ["127.0.0.9"]
 
 
 @pytest.mark.parametrize(("given", "returned"), [("127.0.0.5", "127.0.0.5"), ("2001:DB8::0:1", "2001:db8::1")])
-async def test_an_ip_address_returns_itself(server: DnsServer, given: str, returned: str) -> None:
-    """An IP address needs no name server."""
-    asking = resolver(server)
-    assert await asking.addresses(given) == [returned]
-    assert [host.preference for host in await asking.resolve_mx(given)] == [0]
+async def test_ip_literal_resolves_to_itself_without_query(server: DnsServer, given: str, returned: str) -> None:
+    resolver = make_resolver(server)
+    assert await resolver.addresses(given) == [returned]
+    assert [host.preference for host in await resolver.resolve_mx(given)] == [0]
     assert not server.queries
 
 
 @pytest.mark.parametrize("name", ["", "a..test", "x" * 64 + ".test", ".".join(["x" * 60] * 5)])
-async def test_impossible_names(server: DnsServer, name: str) -> None:
-    """What cannot be a domain name does not exist; nobody is asked."""
+async def test_invalid_domain_name_raises_no_such_domain_without_query(server: DnsServer, name: str) -> None:
     with pytest.raises(NoSuchDomain):
-        await resolver(server).resolve_mx(name)
+        await make_resolver(server).resolve_mx(name)
     assert not server.queries
 
 
-async def test_answers_are_kept_for_their_ttl(server: DnsServer) -> None:
-    """An answer is asked again when its time to live is over, not before."""
+async def test_answers_are_cached_for_their_ttl(server: DnsServer) -> None:
     server.zones["a.test"] = {"MX": [[5, "mx.test"]]}
     server.ttl_s = 100
     clock = Clock()
-    asking = resolver(server, clock)
-    await asking.resolve_mx("a.test")
+    resolver = make_resolver(server, clock)
+    await resolver.resolve_mx("a.test")
     clock.now += 99
-    await asking.resolve_mx("a.test")
+    await resolver.resolve_mx("a.test")
     assert server.count("a.test", "MX") == 1
     clock.now += 1
-    await asking.resolve_mx("a.test")
+    await resolver.resolve_mx("a.test")
     assert server.count("a.test", "MX") == 2
 
 
-async def test_floor_and_ceiling(server: DnsServer) -> None:
-    """`min_ttl_s` keeps short-lived answers longer; a day is the most for any."""
+async def test_cache_ttl_is_clamped_between_min_ttl_and_one_day(server: DnsServer) -> None:
     server.zones["a.test"] = {"MX": [[5, "mx.test"]]}
     for ttl_s, kept_s in ((0, 60), (10_000_000, 86_400)):
         server.ttl_s = ttl_s
         server.queries.clear()
         clock = Clock()
-        asking = resolver(server, clock, min_ttl_s=60)
-        await asking.resolve_mx("a.test")
+        resolver = make_resolver(server, clock, min_ttl_s=60)
+        await resolver.resolve_mx("a.test")
         clock.now += kept_s - 1
-        await asking.resolve_mx("a.test")
+        await resolver.resolve_mx("a.test")
         assert server.count("a.test", "MX") == 1
         clock.now += 1
-        await asking.resolve_mx("a.test")
+        await resolver.resolve_mx("a.test")
         assert server.count("a.test", "MX") == 2
 
 
-async def test_negative_answers_are_kept(server: DnsServer) -> None:
-    """That a domain does not exist is remembered as long as its SOA says (RFC 2308)."""
+async def test_nxdomain_is_cached_for_soa_negative_ttl(server: DnsServer) -> None:
+    """RFC 2308."""
     clock = Clock()
-    asking = resolver(server, clock)
+    resolver = make_resolver(server, clock)
     for _ in range(3):
         with pytest.raises(NoSuchDomain):
-            await asking.resolve_mx("no.test")
+            await resolver.resolve_mx("no.test")
     assert server.count("no.test", "MX") == 1
     clock.now += 60
     server.zones["no.test"] = {"MX": [[5, "mx.test"]]}
-    assert await asking.resolve_mx("no.test")
+    assert await resolver.resolve_mx("no.test")
 
 
-@pytest.mark.parametrize(("min_ttl_s", "questions"), [(0, 3), (60, 1)])
+@pytest.mark.parametrize(("min_ttl_s", "query_count"), [(0, 3), (60, 1)])
 @pytest.mark.parametrize("rcode", [dns.rcode.NXDOMAIN, dns.rcode.NOERROR])
-async def test_without_an_soa_nobody_says_how_long_there_is_nothing(
-    server: DnsServer, rcode: dns.rcode.Rcode, min_ttl_s: int, questions: int
+async def test_negative_answer_without_soa_is_cached_only_for_min_ttl(
+    server: DnsServer, rcode: dns.rcode.Rcode, min_ttl_s: int, query_count: int
 ) -> None:
-    """Such an answer is kept as long as ``dns-min-ttl`` says, and with 0 not at all (RFC 2308 §5)."""
+    """RFC 2308 §5."""
 
-    def answer(question: bytes) -> list[bytes]:
-        response = dns.message.make_response(dns.message.from_wire(question), recursion_available=True)
+    def answer(query: bytes) -> list[bytes]:
+        response = dns.message.make_response(dns.message.from_wire(query), recursion_available=True)
         response.set_rcode(rcode)
         return [response.to_wire()]
 
     server.wire["no.test"] = answer
-    asking = resolver(server, min_ttl_s=min_ttl_s)
+    resolver = make_resolver(server, min_ttl_s=min_ttl_s)
     for _ in range(3):
-        assert (await asking.lookup(DnsQuery("no.test", "TXT"))).status in (DnsStatus.NO_NAME, DnsStatus.NO_DATA)
-    assert server.count("no.test", "TXT") == questions
+        assert (await resolver.lookup(DnsQuery("no.test", "TXT"))).status in (DnsStatus.NO_NAME, DnsStatus.NO_DATA)
+    assert server.count("no.test", "TXT") == query_count
 
 
-async def test_failures_are_kept_for_seconds(server: DnsServer) -> None:
-    """A failure is remembered for some seconds (RFC 9520 §3.2), and then asked again."""
+async def test_servfail_is_cached_for_a_few_seconds(server: DnsServer) -> None:
+    """RFC 9520 §3.2."""
     server.zones["a.test"] = "SERVFAIL"
     clock = Clock()
-    asking = resolver(server, clock)
+    resolver = make_resolver(server, clock)
     for _ in range(3):
         with pytest.raises(ResolverTimeout):
-            await asking.resolve_mx("a.test")
+            await resolver.resolve_mx("a.test")
     assert server.count("a.test", "MX") == 1
     server.zones["a.test"] = {"MX": [[5, "mx.test"]]}
     clock.now += 5
-    assert await asking.resolve_mx("a.test")
+    assert await resolver.resolve_mx("a.test")
 
 
-async def test_equal_questions_are_asked_once(server: DnsServer) -> None:
-    """Equal questions in flight share one query; one who stops waiting takes nothing from the others."""
+async def test_concurrent_identical_lookups_share_one_query(server: DnsServer) -> None:
+    """Cancelling one caller does not affect the others."""
     server.zones["a.test"] = {"MX": [[5, "mx.test"]]}
     server.gate.clear()
-    asking = resolver(server, interval_s=5)
-    waiting = [asyncio.create_task(asking.resolve_mx("a.test")) for _ in range(20)]
+    resolver = make_resolver(server, interval_s=5)
+    waiting = [asyncio.create_task(resolver.resolve_mx("a.test")) for _ in range(20)]
     await until(lambda: server.queries)
     waiting[0].cancel()
     server.gate.set()
@@ -306,11 +286,10 @@ async def test_equal_questions_are_asked_once(server: DnsServer) -> None:
     assert server.count("a.test", "MX") == 1
 
 
-async def test_capacity_bounds_questions_in_flight(server: DnsServer) -> None:
-    """No more than `capacity` questions wait for an answer at a time."""
+async def test_capacity_limits_queries_in_flight(server: DnsServer) -> None:
     server.gate.clear()
-    asking = resolver(server, capacity=3, interval_s=5)
-    waiting = [asyncio.create_task(asking.reverse(f"192.0.2.{number}")) for number in range(10)]
+    resolver = make_resolver(server, capacity=3, interval_s=5)
+    waiting = [asyncio.create_task(resolver.reverse(f"192.0.2.{number}")) for number in range(10)]
     await until(lambda: len(server.queries) >= 3)
     for _ in range(20):
         await asyncio.sleep(0)
@@ -320,32 +299,32 @@ async def test_capacity_bounds_questions_in_flight(server: DnsServer) -> None:
     assert len(server.queries) == 10
 
 
-async def test_hosts_file_goes_first(server: DnsServer, tmp_path: Path) -> None:
-    """The table of names answers before DNS does, and is read again when it changes."""
+async def test_hosts_file_takes_precedence_over_dns_and_is_reloaded_on_change(
+    server: DnsServer, tmp_path: Path
+) -> None:
     hosts = tmp_path / "hosts"
     hosts.write_text("127.0.0.7  Sink.test sink # comment\n::1 sink.test\nnonsense\n\n")
-    asking = resolver(server, hosts=hosts)
-    assert await asking.addresses("SINK.test") == ["::1", "127.0.0.7"]
-    assert await asking.reverse("127.0.0.7") == "sink.test"
-    assert [host.name for host in await asking.resolve_mx("sink")] == ["sink"]
+    resolver = make_resolver(server, hosts=hosts)
+    assert await resolver.addresses("SINK.test") == ["::1", "127.0.0.7"]
+    assert await resolver.reverse("127.0.0.7") == "sink.test"
+    assert [host.name for host in await resolver.resolve_mx("sink")] == ["sink"]
     hosts.write_text("127.0.0.17 sink.test\n")
-    assert await asking.addresses("sink.test") == ["127.0.0.17"]
+    assert await resolver.addresses("sink.test") == ["127.0.0.17"]
 
 
-async def test_reverse(server: DnsServer) -> None:
-    """A PTR record gives the name; one that is no host name, silence and absence give none."""
+async def test_reverse_lookup_returns_only_valid_ptr_hostnames(server: DnsServer) -> None:
     server.zones |= {
         "5.0.0.127.in-addr.arpa": {"PTR": ["Mail.Example.test"]},
         "6.0.0.127.in-addr.arpa": {"PTR": ["bad\\010name.test"]},
         "7.0.0.127.in-addr.arpa": "SERVFAIL",
     }
-    asking = resolver(server)
-    assert await asking.reverse("127.0.0.5") == "mail.example.test"
+    resolver = make_resolver(server)
+    assert await resolver.reverse("127.0.0.5") == "mail.example.test"
     for ip in ("127.0.0.6", "127.0.0.7", "127.0.0.8", "not an address"):
-        assert await asking.reverse(ip) is None
+        assert await resolver.reverse(ip) is None
 
 
-ASKED = [
+RECORD_CASES = [
     ("A", ["127.0.0.9"], ("127.0.0.9",)),
     ("AAAA", ["2001:DB8:0::1"], ("2001:db8::1",)),
     ("CNAME", ["B.Test"], ("b.test",)),
@@ -356,16 +335,18 @@ ASKED = [
 ]
 
 
-@pytest.mark.parametrize(("kind", "published", "records"), ASKED)
-async def test_records_are_plain_values(server: DnsServer, kind: RecordType, published: Any, records: Any) -> None:
-    """Each type of record comes as text, numbers and bytes; names in lower case, the root as the empty text."""
+@pytest.mark.parametrize(("kind", "published", "records"), RECORD_CASES)
+async def test_lookup_returns_each_record_type_as_plain_python_values(
+    server: DnsServer, kind: RecordType, published: Any, records: Any
+) -> None:
+    """Names are lowercased, and the root name is an empty string."""
     server.zones["a.test"] = {kind: published}
-    answer = await resolver(server).lookup(DnsQuery("A.Test", kind))
+    answer = await make_resolver(server).lookup(DnsQuery("A.Test", kind))
     assert (answer.status, sorted(answer.records)) == (DnsStatus.RECORDS, sorted(records))  # the server shuffles them
 
 
 @pytest.mark.parametrize(
-    ("word", "found"),
+    ("failure", "found"),
     [
         ("NODATA", DnsStatus.NO_DATA),
         ("NXDOMAIN", DnsStatus.NO_NAME),
@@ -373,155 +354,149 @@ async def test_records_are_plain_values(server: DnsServer, kind: RecordType, pub
         ("SILENT", DnsStatus.FAILED),
     ],
 )
-async def test_what_is_not_found_is_an_answer(server: DnsServer, word: str, found: DnsStatus) -> None:
-    """No records, no name and no answer are told apart, and nothing is raised."""
-    server.zones["a.test"] = word
-    answer = await resolver(server).lookup(DnsQuery("a.test", "TXT"))
+async def test_lookup_distinguishes_nodata_nxdomain_and_failure_without_raising(
+    server: DnsServer, failure: str, found: DnsStatus
+) -> None:
+    server.zones["a.test"] = failure
+    answer = await make_resolver(server).lookup(DnsQuery("a.test", "TXT"))
     assert (answer.status, answer.records) == (found, ())
     assert bool(answer.reason) == (found is DnsStatus.FAILED)
 
 
 @pytest.mark.parametrize("name", ["", ".", "a..test", ".a.test", "x" * 64 + ".test", "bücher.test", "a\ud800.test"])
-async def test_what_cannot_be_a_name_does_not_exist(server: DnsServer, name: str) -> None:
-    """A name that DNS cannot carry is no such name; nobody is asked."""
-    assert (await resolver(server).lookup(DnsQuery(name, "TXT"))).status is DnsStatus.NO_NAME
+async def test_lookup_of_invalid_name_returns_no_name_without_query(server: DnsServer, name: str) -> None:
+    assert (await make_resolver(server).lookup(DnsQuery(name, "TXT"))).status is DnsStatus.NO_NAME
     assert not server.queries
 
 
-async def test_hosts_file_takes_no_part_in_questions(server: DnsServer, tmp_path: Path) -> None:
-    """What is asked of DNS is answered by DNS alone: sender authentication must not believe a local table."""
+async def test_raw_lookup_ignores_hosts_file(server: DnsServer, tmp_path: Path) -> None:
+    """Sender authentication must not trust a local table."""
     hosts = tmp_path / "hosts"
     hosts.write_text("127.0.0.7 sink.test\n")
-    answer = await resolver(server, hosts=hosts).lookup(DnsQuery("sink.test", "A"))
+    answer = await make_resolver(server, hosts=hosts).lookup(DnsQuery("sink.test", "A"))
     assert answer.status is DnsStatus.NO_NAME
 
 
-# When nobody answers.
+# Serving stale answers.
 
 
-@pytest.mark.parametrize("word", ["SERVFAIL", "REFUSED", "SILENT"])
-async def test_old_answers_stand_in_for_silent_servers(server: DnsServer, word: str) -> None:
-    """For five minutes after its time an answer is still given while the servers do not answer, and no longer."""
+@pytest.mark.parametrize("failure", ["SERVFAIL", "REFUSED", "SILENT"])
+async def test_stale_answer_is_served_for_five_minutes_while_nameservers_fail(server: DnsServer, failure: str) -> None:
     server.zones["a.test"] = {"TXT": ["v=spf1 -all"]}
     server.ttl_s = 10
     clock = Clock()
-    asking = resolver(server, clock, interval_s=0.3)
-    question = DnsQuery("a.test", "TXT")
-    answer = await asking.lookup(question)
-    server.zones["a.test"] = word
+    resolver = make_resolver(server, clock, interval_s=0.3)
+    query = DnsQuery("a.test", "TXT")
+    answer = await resolver.lookup(query)
+    server.zones["a.test"] = failure
     for later_s in (10, 200, 99):
         clock.now += later_s
-        assert await asking.lookup(question) == answer
+        assert await resolver.lookup(query) == answer
     clock.now += 1
-    assert (await asking.lookup(question)).status is DnsStatus.FAILED
+    assert (await resolver.lookup(query)).status is DnsStatus.FAILED
 
 
-async def test_old_absence_stands_in_as_well(server: DnsServer) -> None:
-    """That there was no such name counts as much as what there was."""
+async def test_stale_nxdomain_is_served_while_nameservers_fail(server: DnsServer) -> None:
     clock = Clock()
-    asking = resolver(server, clock)
-    question = DnsQuery("a.test", "TXT")
-    assert (await asking.lookup(question)).status is DnsStatus.NO_NAME
+    resolver = make_resolver(server, clock)
+    query = DnsQuery("a.test", "TXT")
+    assert (await resolver.lookup(query)).status is DnsStatus.NO_NAME
     server.zones["a.test"] = "SERVFAIL"
     clock.now += 60
-    assert (await asking.lookup(question)).status is DnsStatus.NO_NAME
+    assert (await resolver.lookup(query)).status is DnsStatus.NO_NAME
 
 
-async def test_new_answers_replace_old_ones(server: DnsServer) -> None:
-    """While an old answer stands in the question is asked again every few seconds, and what it brings counts."""
+async def test_stale_answer_is_replaced_once_nameserver_recovers(server: DnsServer) -> None:
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
     server.ttl_s = 10
     clock = Clock()
-    asking = resolver(server, clock)
-    question = DnsQuery("a.test", "A")
-    await asking.lookup(question)
+    resolver = make_resolver(server, clock)
+    query = DnsQuery("a.test", "A")
+    await resolver.lookup(query)
     server.zones["a.test"] = "SERVFAIL"
     clock.now += 10
     for _ in range(3):
-        assert (await asking.lookup(question)).status is DnsStatus.RECORDS
+        assert (await resolver.lookup(query)).status is DnsStatus.RECORDS
     assert server.count("a.test", "A") == 2
     server.zones["a.test"] = {"A": ["127.0.0.8"]}
     clock.now += 5
-    assert (await asking.lookup(question)).records == ("127.0.0.8",)
+    assert (await resolver.lookup(query)).records == ("127.0.0.8",)
 
 
-async def test_an_old_answer_is_not_waited_for_long(server: DnsServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where there is an old answer, silence is not waited for to its end; the question goes on meanwhile."""
+async def test_stale_answer_is_served_while_slow_refresh_continues_in_background(
+    server: DnsServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("mtaq.dns.answers.SERVE_STALE_AFTER_S", 0.01)
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
     server.ttl_s = 10
     clock = Clock()
-    asking = resolver(server, clock, interval_s=60)
-    question = DnsQuery("a.test", "A")
-    answer = await asking.lookup(question)
+    resolver = make_resolver(server, clock, interval_s=60)
+    query = DnsQuery("a.test", "A")
+    answer = await resolver.lookup(query)
     server.zones["a.test"] = {"A": ["127.0.0.8"]}
     server.gate.clear()
     clock.now += 10
-    assert await asyncio.wait_for(asking.lookup(question), MAX_WAIT_S) == answer
+    assert await asyncio.wait_for(resolver.lookup(query), MAX_WAIT_S) == answer
     server.gate.set()
     clock.now += 5
-    assert (await asking.lookup(question)).records == ("127.0.0.8",)
+    assert (await resolver.lookup(query)).records == ("127.0.0.8",)
     assert server.count("a.test", "A") == 2
 
 
-async def test_a_broken_zone_is_not_silence(server: DnsServer) -> None:
-    """Servers that answer, though it is nonsense, have said that the old answer no longer holds."""
+async def test_stale_answer_is_not_served_when_zone_returns_cname_loop(server: DnsServer) -> None:
+    """The server did answer, so the old records are known to be outdated."""
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
     server.ttl_s = 10
     clock = Clock()
-    asking = resolver(server, clock)
-    await asking.lookup(DnsQuery("a.test", "A"))
+    resolver = make_resolver(server, clock)
+    await resolver.lookup(DnsQuery("a.test", "A"))
     server.zones["a.test"] = {"CNAME": ["a.test"]}
     clock.now += 10
-    assert (await asking.lookup(DnsQuery("a.test", "A"))).status is DnsStatus.FAILED
+    assert (await resolver.lookup(DnsQuery("a.test", "A"))).status is DnsStatus.FAILED
 
 
-async def test_without_time_to_live_nothing_is_kept(server: DnsServer) -> None:
-    """An answer with TTL 0 is asked for each time when there is no floor, and does not stand in later."""
+async def test_answer_with_zero_ttl_is_neither_cached_nor_served_stale(server: DnsServer) -> None:
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
     server.ttl_s = server.negative_ttl_s = 0
-    asking = resolver(server)
+    resolver = make_resolver(server)
     for zone, found in (
         ("NXDOMAIN", DnsStatus.NO_NAME),
         ({"A": ["127.0.0.8"]}, DnsStatus.RECORDS),
         ("SERVFAIL", DnsStatus.FAILED),
     ):
         server.zones["a.test"] = zone
-        assert (await asking.lookup(DnsQuery("a.test", "A"))).status is found
+        assert (await resolver.lookup(DnsQuery("a.test", "A"))).status is found
 
 
 # DNSSEC.
 
 
-async def test_the_bit_of_a_trusted_server_is_believed(server: DnsServer) -> None:
-    """With trust the server is asked whether DNSSEC proves the answer, whatever that is; without, nothing is secure."""
+async def test_answer_is_secure_only_with_ad_bit_from_trusted_resolver(server: DnsServer) -> None:
     server.zones |= {"a.test": {"A": ["127.0.0.9"]}, "b.test": "NXDOMAIN", "c.test": {"A": ["127.0.0.9"]}}
     server.secure |= {"a.test", "b.test"}
     for trust_ad, expected in ((True, [True, True, False]), (False, [False] * 3)):
-        asking = resolver(server, trust_ad=trust_ad)
-        answers = [await asking.lookup(DnsQuery(name, "A")) for name in ("a.test", "b.test", "c.test")]
+        resolver = make_resolver(server, trust_ad=trust_ad)
+        answers = [await resolver.lookup(DnsQuery(name, "A")) for name in ("a.test", "b.test", "c.test")]
         assert [answer.secure for answer in answers] == expected
         assert bool(server.flags & dns.flags.AD) is trust_ad
 
 
-async def test_a_bit_that_was_not_asked_for_is_not_believed(server: DnsServer) -> None:
-    """A server that sets the bit by itself is not believed without trust."""
-    server.wire["a.test"] = lambda query: [query[:2] + b"\x81\xa3" + query[4:]]  # AD, no such name
-    answer = await resolver(server).lookup(DnsQuery("a.test", "A"))
+async def test_unsolicited_ad_bit_is_ignored_without_trust_ad(server: DnsServer) -> None:
+    server.wire["a.test"] = lambda query: [query[:2] + b"\x81\xa3" + query[4:]]  # AD bit and NXDOMAIN
+    answer = await make_resolver(server).lookup(DnsQuery("a.test", "A"))
     assert (answer.status, answer.secure) == (DnsStatus.NO_NAME, False)
 
 
-async def test_a_chain_is_as_secure_as_its_weakest_link(server: DnsServer) -> None:
-    """Where aliases take more than one question, all answers must be secure."""
+async def test_cname_chain_is_secure_only_if_every_answer_is_secure(server: DnsServer) -> None:
     server.follows_aliases = False
     server.zones |= {"a.test": {"CNAME": ["b.test"]}, "b.test": {"A": ["127.0.0.9"]}}
     for secure, expected in (({"a.test"}, False), ({"b.test"}, False), ({"a.test", "b.test"}, True)):
         server.secure = secure
-        assert (await resolver(server, trust_ad=True).lookup(DnsQuery("a.test", "A"))).secure is expected
+        assert (await make_resolver(server, trust_ad=True).lookup(DnsQuery("a.test", "A"))).secure is expected
 
 
-async def test_whether_hosts_and_addresses_are_secure(server: DnsServer, tmp_path: Path) -> None:
-    """Mail hosts are as secure as the answer about MX, addresses as both families; a local table is not."""
+async def test_mx_and_address_results_report_dnssec_status(server: DnsServer, tmp_path: Path) -> None:
+    """Addresses are secure only if both the A and AAAA answers are. Hosts file entries are never secure."""
     server.zones |= {
         "a.test": {"MX": [[5, "mx.test"]]},
         "mx.test": {"A": ["127.0.0.9"]},
@@ -530,39 +505,38 @@ async def test_whether_hosts_and_addresses_are_secure(server: DnsServer, tmp_pat
     server.secure |= {"a.test", "mx.test", "b.test", "sink.test"}
     hosts = tmp_path / "hosts"
     hosts.write_text("127.0.0.7 sink.test\n")
-    asking = resolver(server, trust_ad=True, hosts=hosts)
-    assert await asking.resolve_mx_with_dnssec("a.test") == Resolved((MxHost(5, "mx.test"),), secure=True)
-    assert await asking.resolve_mx_with_dnssec("b.test") == Resolved((MxHost(0, "b.test"),), secure=True)
-    assert await asking.addresses_with_dnssec("mx.test") == Resolved(("127.0.0.9",), secure=True)
-    assert await asking.resolve_mx_with_dnssec("sink.test") == Resolved((MxHost(0, "sink.test"),))
-    assert await asking.addresses_with_dnssec("sink.test") == Resolved(("127.0.0.7",))
-    assert await asking.addresses_with_dnssec("127.0.0.6") == Resolved(("127.0.0.6",))
+    resolver = make_resolver(server, trust_ad=True, hosts=hosts)
+    assert await resolver.resolve_mx_with_dnssec("a.test") == Resolved((MxHost(5, "mx.test"),), secure=True)
+    assert await resolver.resolve_mx_with_dnssec("b.test") == Resolved((MxHost(0, "b.test"),), secure=True)
+    assert await resolver.addresses_with_dnssec("mx.test") == Resolved(("127.0.0.9",), secure=True)
+    assert await resolver.resolve_mx_with_dnssec("sink.test") == Resolved((MxHost(0, "sink.test"),))
+    assert await resolver.addresses_with_dnssec("sink.test") == Resolved(("127.0.0.7",))
+    assert await resolver.addresses_with_dnssec("127.0.0.6") == Resolved(("127.0.0.6",))
     server.zones["c.test"] = {"A": ["127.0.0.5"], "AAAA": "SERVFAIL"}
     server.secure.add("c.test")
-    assert await asking.addresses_with_dnssec("c.test") == Resolved(("127.0.0.5",))
+    assert await resolver.addresses_with_dnssec("c.test") == Resolved(("127.0.0.5",))
 
 
-# Numbers.
+# Metrics.
 
 
-async def test_questions_are_counted(server: DnsServer) -> None:
-    """Counted are questions to the servers by what came of them, answers out of the cache, old ones, and truncation."""
+async def test_metrics_count_queries_cache_hits_stale_answers_and_truncation(server: DnsServer) -> None:
     server.zones |= {"a.test": {"A": ["127.0.0.9"]}, "b.test": "SERVFAIL"}
     server.truncated.add("a.test")
-    before = numbers()
+    before = dns_metrics()
     clock = Clock()
-    asking = resolver(server, clock)
+    resolver = make_resolver(server, clock)
     for name in ("a.test", "A.test.", "b.test", "c.test"):
-        await asking.lookup(DnsQuery(name, "A"))
+        await resolver.lookup(DnsQuery(name, "A"))
     server.truncated.clear()
     server.zones["a.test"] = "SERVFAIL"
     clock.now += 300
-    await asking.lookup(DnsQuery("a.test", "A"))
-    counted = {name: value - before[name] for name, value in numbers().items()}
-    assert counted == {"hits": 1, "stale": 1, "truncated": 1, "in flight": 0, "records": 1, "failed": 2, "no_name": 1}
+    await resolver.lookup(DnsQuery("a.test", "A"))
+    deltas = {name: value - before[name] for name, value in dns_metrics().items()}
+    assert deltas == {"hits": 1, "stale": 1, "truncated": 1, "in flight": 0, "records": 1, "failed": 2, "no_name": 1}
 
 
-def numbers() -> dict[str, float]:
+def dns_metrics() -> dict[str, float]:
     outcomes = ("records", "failed", "no_name")
     found = {outcome: number("questions_total", type="A", outcome=outcome) for outcome in outcomes}
     names = {"hits": "cache_hits_total", "stale": "stale_answers_total", "truncated": "truncated_total"}
@@ -575,18 +549,18 @@ def number(name: str, **labels: str) -> float:
     return value
 
 
-async def test_cache_is_bounded(server: DnsServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The cache holds no more than its size; what was used longest ago goes first."""
+async def test_full_dns_cache_evicts_least_recently_used_entry(
+    server: DnsServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("mtaq.dns.answers.CACHE_SIZE", 2)
-    asking = resolver(server, min_ttl_s=60)
+    resolver = make_resolver(server, min_ttl_s=60)
     for name in ("a.test", "b.test", "a.test", "c.test", "a.test", "b.test"):
         with pytest.raises(NoSuchDomain):
-            await asking.resolve_mx(name)
+            await resolver.resolve_mx(name)
     assert [query.name for query in server.queries] == ["a.test", "b.test", "c.test", "b.test"]
 
 
-def test_system_nameservers(tmp_path: Path) -> None:
-    """Without `dns-nameserver` those of resolv.conf are asked; without any, the local host."""
+def test_system_nameservers_come_from_resolv_conf_and_default_to_localhost(tmp_path: Path) -> None:
     path = tmp_path / "resolv.conf"
     path.write_text("search example.test\nnameserver 127.0.0.53\nnameserver ::1\noptions rotate\n")
     assert read_system_nameservers(path) == (("127.0.0.53", 53), ("::1", 53))
@@ -595,17 +569,17 @@ def test_system_nameservers(tmp_path: Path) -> None:
     assert read_system_nameservers(tmp_path / "none") == (("127.0.0.1", 53),)
 
 
-async def until(happened: Any) -> None:
-    while not happened():
+async def until(condition: Any) -> None:
+    while not condition():
         await asyncio.sleep(0.001)
 
 
-# This machine.
+# Local resource shortages.
 
 
 @contextmanager
-def no_descriptors() -> Iterator[None]:
-    """Let no further file be opened while the block lasts."""
+def no_free_file_descriptors() -> Iterator[None]:
+    """Lower the open file limit, so that no new descriptor can be opened inside the block."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with socket.socket() as last:
         free = last.fileno()
@@ -616,59 +590,60 @@ def no_descriptors() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-async def test_a_question_waits_for_a_descriptor(server: DnsServer) -> None:
-    """Without one it is asked as soon as there is."""
+async def test_query_waits_for_free_file_descriptor(server: DnsServer) -> None:
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
-    asking = Resolver(ResolverOptions(nameservers=(server.address,)))
-    with no_descriptors():
-        answer = asyncio.create_task(asking.lookup(DnsQuery("a.test", "A")))
+    resolver = Resolver(ResolverOptions(nameservers=(server.address,)))
+    with no_free_file_descriptors():
+        answer = asyncio.create_task(resolver.lookup(DnsQuery("a.test", "A")))
         await asyncio.sleep(0.01)
     assert (await answer).records == ("127.0.0.9",)
 
 
-async def test_a_question_that_was_never_asked_says_so(server: DnsServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It must not count as silence of the name server."""
+async def test_descriptor_shortage_raises_out_of_files_instead_of_dns_timeout(
+    server: DnsServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("mtaq.dns.query.OUT_OF_FILES_RETRY_S", 0.0)
-    asking = Resolver(ResolverOptions(nameservers=(server.address,)))
-    with no_descriptors(), pytest.raises(OutOfFiles):
-        await asking.resolve_mx("a.test")
+    resolver = Resolver(ResolverOptions(nameservers=(server.address,)))
+    with no_free_file_descriptors(), pytest.raises(OutOfFiles):
+        await resolver.resolve_mx("a.test")
     assert server.queries == []
 
 
-async def test_an_answer_that_is_there_counts_when_its_time_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy process hears of it late: neither making a socket slowly nor standing still loses it."""
-    make, ready = exchange._create_socket, exchange._wait_ready
+async def test_response_that_arrived_in_time_is_used_when_event_loop_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    create_socket, wait_ready = exchange._create_socket, exchange._wait_ready
 
-    def slow_socket(*about: Any) -> socket.socket:
+    def slow_socket(*arguments: Any) -> socket.socket:
         time.sleep(0.2)
-        return make(*about)
+        return create_socket(*arguments)
 
-    async def stands_still(sock: socket.socket, **how: Any) -> None:
+    async def blocking_wait(sock: socket.socket, **keywords: Any) -> None:
         poller = select.poll()  # select() fails for descriptors above 1023
         poller.register(sock, select.POLLIN)
         poller.poll(20_000)
         time.sleep(0.2)
-        await asyncio.sleep(0.01)  # the timer goes first
-        await ready(sock, **how)
+        await asyncio.sleep(0.01)  # let the timeout fire first
+        await wait_ready(sock, **keywords)
 
     monkeypatch.setattr(exchange, "_create_socket", slow_socket)
-    monkeypatch.setattr(exchange, "_wait_ready", stands_still)
+    monkeypatch.setattr(exchange, "_wait_ready", blocking_wait)
     with running_dns({"a.test": {"A": ["127.0.0.9"]}}) as running:
         options = ResolverOptions(nameservers=(running.address,), attempts=1, interval_s=0.1)
         assert (await Resolver(options).lookup(DnsQuery("a.test", "A"))).records == ("127.0.0.9",)
 
 
-async def test_search_domains_apply_only_to_configured_hosts(server: DnsServer, tmp_path: Path) -> None:
+async def test_search_domains_apply_only_to_configured_hosts_not_recipient_domains(
+    server: DnsServer, tmp_path: Path
+) -> None:
     """The last ``search`` line wins, and ``ndots`` decides whether the bare name is tried first."""
     path = tmp_path / "resolv.conf"
     path.write_text("domain old.test\nsearch other.test svc.test. # comment\noptions edns0 ndots:5\n")
     server.zones["hub.svc.test"] = server.zones["hub.mail.svc.test"] = {"A": ["192.0.2.1"]}
     server.zones["hub.mail"] = {"A": ["192.0.2.2"]}
-    searching = resolver(server, search=read_search_list({}, path))
+    searching = make_resolver(server, search=read_search_list({}, path))
     assert await searching.search_addresses("hub") == await searching.search_addresses("hub.mail") == ["192.0.2.1"]
     assert await searching.search_addresses("hub.mail.") == ["192.0.2.2"]
-    bare_first = resolver(server, search=read_search_list({"RES_OPTIONS": "ndots:1"}, path))
+    bare_first = make_resolver(server, search=read_search_list({"RES_OPTIONS": "ndots:1"}, path))
     assert await bare_first.search_addresses("hub.mail") == ["192.0.2.2"]
-    for look_up in (searching.resolve_mx, searching.addresses):
+    for resolve in (searching.resolve_mx, searching.addresses):
         with pytest.raises(NoSuchDomain):
-            await look_up("hub")
+            await resolve("hub")

@@ -1,4 +1,4 @@
-"""Connections to servers that the operator named, on both event loops."""
+"""The TCP, UDP and HTTP clients used for configured servers, on both event loops."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from tests.support.login_servers import free_port
 
 
 def on_both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Make a test of a coroutine function that runs on asyncio's own loop and on uvloop."""
+    """Run an async test on both asyncio's event loop and uvloop."""
 
     @functools.wraps(test)
-    def run_it(*args: Any, run: Callable[[Any], None], **kwargs: Any) -> None:
+    def wrapper(*args: Any, run: Callable[[Any], None], **kwargs: Any) -> None:
         run(test(*args, **kwargs))
 
     signature = inspect.signature(test)
     run = inspect.Parameter("run", inspect.Parameter.KEYWORD_ONLY)
-    run_it.__signature__ = signature.replace(  # type: ignore[attr-defined]  # where pytest looks for arguments
+    wrapper.__signature__ = signature.replace(  # type: ignore[attr-defined]  # where pytest looks for arguments
         parameters=[*signature.parameters.values(), run]
     )
-    return pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])(run_it)
+    return pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])(wrapper)
 
 
 @contextlib.asynccontextmanager
@@ -47,47 +47,44 @@ async def server(serve: Any, **options: Any) -> AsyncIterator[int]:
 
 
 async def hang(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Say nothing until the client goes."""
+    """Send nothing until the client disconnects."""
     with contextlib.suppress(OSError):
         await reader.read()
     writer.close()
 
 
 async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Say the first line again."""
+    """Echo the first line."""
     writer.write(await reader.readline())
     writer.close()
 
 
-class TestConnected:
+class TestOpenStream:
     """TCP and TLS."""
 
     @on_both_loops
-    async def test_in_clear(self) -> None:
-        """What is written arrives, and so does what comes back."""
+    async def test_open_stream_exchanges_data_in_plaintext(self) -> None:
         async with server(echo) as port, open_stream("localhost", port, tls=False, timeout_s=10) as (reader, writer):
             writer.write(b"hello\n")
             assert await reader.read() == b"hello\n"
 
     @on_both_loops
-    async def test_tls_is_verified(self) -> None:
-        """The certificate must name the host and come from whom is trusted; by default that is the system's choice."""
+    async def test_open_stream_rejects_wrong_hostname_and_untrusted_certificate(self) -> None:
         authority = trustme.CA()
-        ours, theirs = ssl.create_default_context(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        authority.configure_trust(ours)
-        authority.issue_cert("localhost").configure_cert(theirs)
-        async with server(echo, ssl=theirs) as port:
-            async with open_stream("localhost", port, tls=ours, timeout_s=10) as (reader, writer):
+        client_context, server_context = ssl.create_default_context(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        authority.configure_trust(client_context)
+        authority.issue_cert("localhost").configure_cert(server_context)
+        async with server(echo, ssl=server_context) as port:
+            async with open_stream("localhost", port, tls=client_context, timeout_s=10) as (reader, writer):
                 writer.write(b"hello\n")
                 assert await reader.read() == b"hello\n"
-            for host, trust in [("127.0.0.1", ours), ("localhost", True)]:
+            for host, trust in [("127.0.0.1", client_context), ("localhost", True)]:
                 with pytest.raises(ssl.SSLCertVerificationError):
                     async with open_stream(host, port, tls=trust, timeout_s=10):
                         pass
 
     @on_both_loops
-    async def test_time_is_bounded(self) -> None:
-        """A server that is silent, in the handshake or behind it, is left in time."""
+    async def test_open_stream_times_out_on_silent_server_during_read_or_handshake(self) -> None:
         async with server(hang) as port:
             with pytest.raises(TimeoutError):
                 async with open_stream("127.0.0.1", port, tls=False, timeout_s=0.05) as (reader, _):
@@ -98,15 +95,14 @@ class TestConnected:
 
     @pytest.mark.parametrize("host", ["127.0.0.1", "x" * 300, "a\0b", "ü" * 70])
     @on_both_loops
-    async def test_no_connection(self, host: str) -> None:
-        """Nobody there, and what is no host's name at all, are an ``OSError``."""
-        with pytest.raises(OSError):  # noqa: PT011 - that it is nothing else is the point
+    async def test_open_stream_raises_os_error_for_closed_port_or_invalid_hostname(self, host: str) -> None:
+        with pytest.raises(OSError):  # noqa: PT011 - any subclass is acceptable
             async with open_stream(host, free_port(), tls=False, timeout_s=10):
                 pass
 
 
 class Lossy(asyncio.DatagramProtocol):
-    """Answers the third datagram, after two that nobody asked for."""
+    """Ignores two datagrams, and answers the third with two invalid responses and a valid one."""
 
     def __init__(self) -> None:
         self.seen: list[bytes] = []
@@ -121,12 +117,11 @@ class Lossy(asyncio.DatagramProtocol):
                 self.transport.sendto(answer, addr)
 
 
-class TestExchange:
+class TestUdpExchange:
     """UDP."""
 
     @on_both_loops
-    async def test_again_until_the_answer(self) -> None:
-        """A lost datagram is sent again, and only the answer is taken."""
+    async def test_udp_exchange_retransmits_until_valid_response(self) -> None:
         loop = asyncio.get_running_loop()
         transport, protocol = await loop.create_datagram_endpoint(Lossy, ("127.0.0.1", 0))
         port = transport.get_extra_info("sockname")[1]
@@ -138,14 +133,12 @@ class TestExchange:
         transport.close()
 
     @on_both_loops
-    async def test_nobody_there(self) -> None:
-        """A port where nobody listens is told at once."""
+    async def test_udp_exchange_with_closed_port_raises_connection_refused(self) -> None:
         with pytest.raises(ConnectionRefusedError):
             await udp_exchange("127.0.0.1", free_port(), b"?", is_response=bool, retransmit_s=30, timeout_s=30)
 
     @on_both_loops
-    async def test_time_is_bounded(self) -> None:
-        """A server that is silent is left in time."""
+    async def test_udp_exchange_times_out_on_silent_server(self) -> None:
         loop = asyncio.get_running_loop()
         transport, _ = await loop.create_datagram_endpoint(asyncio.DatagramProtocol, ("127.0.0.1", 0))
         port = transport.get_extra_info("sockname")[1]
@@ -154,15 +147,14 @@ class TestExchange:
         transport.close()
 
     @on_both_loops
-    async def test_no_host(self) -> None:
-        """What is no host's name is an ``OSError`` too."""
-        with pytest.raises(OSError):  # noqa: PT011 - that it is nothing else is the point
+    async def test_udp_exchange_with_invalid_hostname_raises_os_error(self) -> None:
+        with pytest.raises(OSError):  # noqa: PT011 - any subclass is acceptable
             await udp_exchange("x" * 300, 1812, b"?", is_response=bool, retransmit_s=1, timeout_s=10)
 
 
 @pytest.fixture
 def web() -> Iterator[tuple[int, list[tuple[str, str, dict[str, str], bytes]]]]:
-    """A web server that notes requests and answers with what it was sent."""
+    """A web server that records requests and echoes their bodies."""
     seen: list[tuple[str, str, dict[str, str], bytes]] = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -196,12 +188,11 @@ def web() -> Iterator[tuple[int, list[tuple[str, str, dict[str, str], bytes]]]]:
 LIMITS: dict[str, Any] = {"timeout_s": 10, "max_response_bytes": 1_000_000}
 
 
-class TestRequest:
+class TestHttpRequest:
     """HTTP."""
 
     @on_both_loops
-    async def test_post(self, web: Any) -> None:
-        """Headers and body arrive, also a large one; the answer comes back whole."""
+    async def test_http_post_sends_headers_and_large_body_and_reads_chunked_response(self, web: Any) -> None:
         port, seen = web
         body = bytes(range(256)) * 2000
         url = f"http://127.0.0.1:{port}/hook?x=1"
@@ -213,8 +204,7 @@ class TestRequest:
         assert headers["content-type"] == "application/json"
 
     @on_both_loops
-    async def test_credentials_in_the_url(self, web: Any) -> None:
-        """Name and password of the URL are sent as Basic credentials, and stand nowhere else."""
+    async def test_http_url_credentials_are_sent_as_basic_auth(self, web: Any) -> None:
         port, seen = web
         await request("GET", f"http://Aladdin:open%20sesame@127.0.0.1:{port}", **LIMITS)
         _, path, headers, _ = seen[0]
@@ -222,28 +212,24 @@ class TestRequest:
         assert headers["host"] == f"127.0.0.1:{port}"
 
     @on_both_loops
-    async def test_too_large(self, web: Any) -> None:
-        """A response beyond its limit is not taken."""
+    async def test_http_response_over_size_limit_is_rejected(self, web: Any) -> None:
         with pytest.raises(BadResponse, match="than 99 bytes"):
             await request("POST", f"http://127.0.0.1:{web[0]}/", body=b"x" * 100, timeout_s=10, max_response_bytes=99)
 
     @on_both_loops
-    async def test_answered_before_the_body_was_read(self) -> None:
-        """A server that says no without reading everything is heard, if the system lets it be."""
-
-        async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def test_http_response_sent_before_request_body_was_read_is_returned(self) -> None:
+        async def reject(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.readuntil(b"\r\n\r\n")
             writer.write(b"HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n")
             await writer.drain()
             await hang(reader, writer)
 
-        async with server(refuse) as port:
+        async with server(reject) as port:
             response = await request("POST", f"http://127.0.0.1:{port}/", body=b"x" * 3_000_000, **LIMITS)
         assert response.status == 413
 
     @on_both_loops
-    async def test_time_is_bounded(self) -> None:
-        """A server that takes the request and says nothing is left in time."""
+    async def test_http_request_times_out_on_silent_server(self) -> None:
         async with server(hang) as port:
             with pytest.raises(TimeoutError):
                 await request("GET", f"http://127.0.0.1:{port}/", timeout_s=0.05, max_response_bytes=1)
@@ -254,7 +240,8 @@ class TestRequest:
          ("http://h/", {"A": "b\r\nC: d"}), ("http://h/", {"A\r\nC": "d"}), ("http://h/", {"A": "\u20ac"})],
     )  # fmt: skip
     @on_both_loops
-    async def test_what_cannot_be_sent(self, url: str, headers: dict[str, str]) -> None:
-        """Nothing that would become another request or field is sent."""
+    async def test_http_request_rejects_invalid_url_and_header_injection(
+        self, url: str, headers: dict[str, str]
+    ) -> None:
         with pytest.raises(ValueError, match=r"URL|header|[Pp]ort"):
             await request("GET", url, headers=headers, **LIMITS)

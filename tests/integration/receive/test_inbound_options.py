@@ -1,4 +1,4 @@
-"""Domains, probes, tags and copies in a running relay, with the configuration of docs/guide/inbound-smtp.md."""
+"""Domain validation, probe senders, tags and journal copies, configured as in docs/guide/inbound-smtp.md."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ ZONES = {
 }
 
 
-class Front:
-    """A relay that only receives, on two ports, and the name server that it asks."""
+class InboundServer:
+    """An SMTP server on two ports that uses a test DNS server."""
 
     def __init__(self, directory: Path, dns: DnsServer) -> None:
         self.address = f"embedded://{directory / 'queue'}"
@@ -37,59 +37,59 @@ class Front:
 
     @property
     def ports(self) -> str:
-        """Both."""
+        """Both ports, as a value for ``smtp-port``."""
         return f"{self.relay.port},{self.other_port}"
 
 
 @pytest.fixture
-async def front(tmp_path: Path) -> AsyncIterator[Front]:
-    """A relay with the example's options."""
+async def server(tmp_path: Path) -> AsyncIterator[InboundServer]:
+    """An SMTP server with the settings from the guide's example."""
     async with DnsServer(dict(ZONES)) as dns:
-        front = Front(tmp_path, dns)
-        await asyncio.to_thread(front.relay.start)
+        server = InboundServer(tmp_path, dns)
+        await asyncio.to_thread(server.relay.start)
         try:
-            await asyncio.to_thread(front.relay.wait_ready)
-            yield front
+            await asyncio.to_thread(server.relay.wait_ready)
+            yield server
         finally:
-            await asyncio.to_thread(front.relay.cleanup)
+            await asyncio.to_thread(server.relay.cleanup)
 
 
 def dialog(port: int, *lines: str) -> list[str]:
-    """Say *lines* and return code and status of each reply."""
+    """Send *lines*, and return the code and enhanced status of each reply."""
     with RawSmtpClient(port) as wire:
         wire.say("EHLO client.test")
         return [" ".join(wire.say(line).split(" ")[:2]) for line in lines]
 
 
-async def test_domains_are_looked_up_on_the_port_that_demands_it(front: Front) -> None:
-    """What exists is taken, what does not or takes no mail is refused, silence is for later; elsewhere nobody asks."""
-    answers = {
+async def test_sender_and_recipient_domains_are_checked_in_dns_only_on_configured_port(server: InboundServer) -> None:
+    """Nonexistent and null MX domains are rejected, and a DNS timeout defers the command."""
+    expected_replies = {
         "good.test": "250 2.1.0", "address.test": "250 2.1.0", "nowhere.test": "550 5.1.8", "null.test": "550 5.1.8",
         "silent.test": "451 4.4.3", "[192.0.2.1]": "250 2.1.0",
     }  # fmt: skip
-    for domain, answer in answers.items():
-        for port, expected in ((front.relay.port, answer), (front.other_port, "250 2.1.0")):
-            [said] = await asyncio.to_thread(dialog, port, f"MAIL FROM:<ada@{domain}>")
-            assert said == expected, domain
-    said = await asyncio.to_thread(
-        dialog, front.relay.port, "MAIL FROM:<>", "RCPT TO:<grace@good.test>", "RCPT TO:<grace@nowhere.test>",
+    for domain, reply in expected_replies.items():
+        for port, expected in ((server.relay.port, reply), (server.other_port, "250 2.1.0")):
+            [replies] = await asyncio.to_thread(dialog, port, f"MAIL FROM:<ada@{domain}>")
+            assert replies == expected, domain
+    replies = await asyncio.to_thread(
+        dialog, server.relay.port, "MAIL FROM:<>", "RCPT TO:<grace@good.test>", "RCPT TO:<grace@nowhere.test>",
         "RCPT TO:<grace@null.test>", "RCPT TO:<grace@silent.test>", "RCPT TO:<postmaster>",
     )  # fmt: skip
-    assert said == ["250 2.1.0", "250 2.1.5", "550 5.1.2", "550 5.1.2", "451 4.4.3", "250 2.1.5"]
+    assert replies == ["250 2.1.0", "250 2.1.5", "550 5.1.2", "550 5.1.2", "451 4.4.3", "250 2.1.5"]
 
 
-async def test_probes_learn_the_truth_and_leave_nothing(front: Front) -> None:
-    """RCPT is answered, DATA is not; the same session may then send mail from somebody else."""
-    said = await asyncio.to_thread(
-        dialog, front.other_port, "MAIL FROM:<Double-Bounce@relay.example.com>", "RCPT TO:<grace@example.com>", "DATA",
+async def test_address_verification_probe_gets_rcpt_reply_but_cannot_send_data(server: InboundServer) -> None:
+    """The same session can then send mail from another sender."""
+    replies = await asyncio.to_thread(
+        dialog, server.other_port, "MAIL FROM:<Double-Bounce@relay.example.com>", "RCPT TO:<grace@example.com>", "DATA",
         "RSET", "MAIL FROM:<ada@example.com>", "RCPT TO:<grace@example.com>", "DATA",
     )  # fmt: skip
-    assert said[1:3] == ["250 2.1.5", "554 5.7.1"]
-    assert said[-1].startswith("354")
+    assert replies[1:3] == ["250 2.1.5", "554 5.7.1"]
+    assert replies[-1].startswith("354")
 
 
-def deliver(port: int, *recipients: str) -> None:
-    """Hand a message over."""
+def submit(port: int, *recipients: str) -> None:
+    """Send a message and expect 250."""
     with RawSmtpClient(port) as wire:
         wire.say("EHLO client.test")
         wire.say("MAIL FROM:<ada@good.test>")
@@ -98,32 +98,29 @@ def deliver(port: int, *recipients: str) -> None:
         assert wire.data(CONTENT).startswith("250")
 
 
-async def test_tags_and_the_copy_for_an_address(front: Front) -> None:
-    """Each recipient's JSON has the tags of the port; the journal is one more, and hears of no failure."""
-    await asyncio.to_thread(deliver, front.other_port, "grace@example.com", "bob@example.net")
-    found = {one["recipient"]: one for one in await asyncio.to_thread(received, front.address, 3)}
+async def test_port_adds_its_tags_and_a_journal_recipient_with_notify_never(server: InboundServer) -> None:
+    await asyncio.to_thread(submit, server.other_port, "grace@example.com", "bob@example.net")
+    found = {message["recipient"]: message for message in await asyncio.to_thread(received, server.address, 3)}
     assert set(found) == {"grace@example.com", "bob@example.net", "journal@archive.example.com"}
-    assert {tuple(one["tags"]) for one in found.values()} == {("newsletter", "customer-9")}
+    assert {tuple(message["tags"]) for message in found.values()} == {("newsletter", "customer-9")}
     assert found["journal@archive.example.com"]["dsn"] == {"notify": "NEVER"}
-    assert len({one["message-id"] for one in found.values()}) == 3
+    assert len({message["message-id"] for message in found.values()}) == 3
 
 
-async def test_the_copy_for_a_queue(front: Front) -> None:
-    """The queue has what the inbox has, recipient by recipient."""
-    await asyncio.to_thread(deliver, front.relay.port, "grace@good.test", "bob@address.test")
-    inbox = await asyncio.to_thread(received, front.address, 2)
-    journal = await asyncio.to_thread(received, front.address, 2, "journal")
-    assert sorted(journal, key=lambda one: str(one["recipient"])) == sorted(
-        inbox, key=lambda one: str(one["recipient"])
+async def test_journal_queue_receives_copy_of_every_inbox_message(server: InboundServer) -> None:
+    await asyncio.to_thread(submit, server.relay.port, "grace@good.test", "bob@address.test")
+    inbox = await asyncio.to_thread(received, server.address, 2)
+    journal = await asyncio.to_thread(received, server.address, 2, "journal")
+    assert sorted(journal, key=lambda message: str(message["recipient"])) == sorted(
+        inbox, key=lambda message: str(message["recipient"])
     )
 
 
-async def test_an_address_without_a_domain_where_any_is_taken(tmp_path: Path) -> None:
-    """``any`` takes a local-part alone; by default it is a bad address."""
+async def test_address_without_domain_is_accepted_only_when_domain_check_is_any(tmp_path: Path) -> None:
     relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_threads=1)
     port = free_port()
     relay.options |= {"smtp-port": f"{relay.port},{port}"}
-    relay.options |= {f"smtp-{whose}-domain@{port}": "any" for whose in ("sender", "recipient")}
+    relay.options |= {f"smtp-{role}-domain@{port}": "any" for role in ("sender", "recipient")}
     await asyncio.to_thread(relay.start)
     try:
         await asyncio.to_thread(relay.wait_ready)

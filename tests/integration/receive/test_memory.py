@@ -1,7 +1,4 @@
-"""What reception holds in memory: a few copies of a large message while it is stored, next to nothing for who is idle.
-
-Measured as the kernel counts it, in the worker processes.
-"""
+"""Memory use of the SMTP workers, as reported by the kernel, for large messages and idle connections."""
 
 from __future__ import annotations
 
@@ -39,7 +36,7 @@ CASES = (
 
 @pytest.fixture
 def relay(rabbitmq: RabbitNode, tmp_path: Path) -> Iterator[Relay]:
-    """Reception alone, not yet started, with an inbox of its own."""
+    """An SMTP server with its own inbox queue, not yet started."""
     inbox = unique_name("inbox")
     relay = Relay(
         tmp_path,
@@ -57,7 +54,7 @@ def relay(rabbitmq: RabbitNode, tmp_path: Path) -> Iterator[Relay]:
 
 
 class Client:
-    """A session of few words."""
+    """A minimal SMTP client."""
 
     def __init__(self, port: int) -> None:
         self._socket = socket.create_connection(("127.0.0.1", port), timeout=MAX_WAIT_S)
@@ -71,7 +68,7 @@ class Client:
         return self._reply()
 
     def send(self, content: bytes, *, recipients: int = 1) -> None:
-        """Send a message and have it accepted."""
+        """Send a message and expect 250."""
         assert self.say(b"MAIL FROM:<a@example.org> BODY=8BITMIME").startswith(b"250")
         for number in range(recipients):
             assert self.say(b"RCPT TO:<b%d@example.com>" % number).startswith(b"250")
@@ -80,7 +77,7 @@ class Client:
         assert self.say(b".").startswith(b"250")
 
     def close(self) -> None:
-        """Go without a word."""
+        """Disconnect without QUIT."""
         self._replies.close()
         self._socket.close()
 
@@ -90,8 +87,8 @@ class Client:
         return line
 
 
-def test_a_message_of_50_mb_takes_less_than_five_times_its_size(relay: Relay) -> None:
-    """Whatever it consists of, and nothing of it is kept when it has been stored."""
+def test_receiving_50_mb_message_peaks_below_five_times_its_size(relay: Relay) -> None:
+    """This holds for every kind of content, and the memory is released afterwards."""
     relay.options["smtp-threads"] = 1
     # By default glibc adapts this threshold and keeps up to 64 MB of freed memory, depending on how the data arrives.
     relay.environment["MALLOC_MMAP_THRESHOLD_"] = str(128 * 1024)
@@ -102,15 +99,14 @@ def test_a_message_of_50_mb_takes_less_than_five_times_its_size(relay: Relay) ->
     client.send(LINE)
     before = memory_bytes(pid, "VmRSS")
     for name, content, recipients in CASES:
-        Path(f"/proc/{pid}/clear_refs").write_text("5")  # the peak begins anew
+        Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets the peak (VmHWM)
         client.send(content, recipients=recipients)
         assert memory_bytes(pid, "VmHWM") - before < 5 * SIZE_BYTES, name
         wait_until(lambda: memory_bytes(pid, "VmRSS") - before < SIZE_BYTES / 2, f"the memory of {name}")
     client.close()
 
 
-def test_a_thousand_idle_connections_take_less_than_50_mb(relay: Relay) -> None:
-    """All receiving processes together, each client greeted and introduced."""
+def test_thousand_idle_smtp_connections_use_less_than_50_mb(relay: Relay) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     relay.start()
     relay.wait_ready()

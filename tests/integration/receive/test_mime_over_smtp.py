@@ -1,4 +1,4 @@
-"""Odd messages of other projects through a running relay: SMTP in, JSON out, byte for byte."""
+"""Unusual messages from other projects' test suites pass from SMTP to the inbox JSON byte for byte."""
 
 from __future__ import annotations
 
@@ -18,14 +18,13 @@ from tests.support.raw_smtp import RawSmtpClient
 
 SCHEMA = Draft202012Validator(json.loads((ROOT / "docs" / "schema" / "inbox.json").read_text(encoding="utf-8")))
 
-#: Every case goes through the session in tests/conformance; so many of them, spread over the suites, go all the way.
+#: tests/conformance runs every case against the session object. Here, every third one goes through a real relay.
 STEP = 3
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("parse", ["none", "full"])
-def test_content_comes_out_as_it_went_in(tmp_path: Path, parse: str) -> None:
-    """Below our ``Received:`` field the JSON has the vector's octets, whether or not they are looked into."""
+def test_inbox_json_preserves_message_bytes_below_received_header(tmp_path: Path, parse: str) -> None:
     address = f"embedded://{tmp_path}/queue"
     relay = Relay(
         tmp_path, address, command="receive", smtp_threads=1, smtp_parse=parse, smtp_extract="false", smtp_repair="none"
@@ -35,12 +34,12 @@ def test_content_comes_out_as_it_went_in(tmp_path: Path, parse: str) -> None:
         relay.wait_ready()
         sent = send_all(relay.port)
         assert len(sent) > 50
-        taken = messages(address, "inbox")
+        inbox = messages(address, "inbox")
         for digest in sent:
-            message = next(taken)
+            message = next(inbox)
             assert [error.message for error in SCHEMA.iter_errors(message)] == []
             assert digest in digests(content_of(message))
-        taken.close()
+        inbox.close()
     finally:
         relay.cleanup()
 
@@ -62,12 +61,12 @@ def send_all(port: int) -> list[str]:
 
 
 def content_of(message: dict[str, Any]) -> bytes:
-    """Return the content of a message below our own field."""
+    """Return the content of a message below mtaq's ``Received`` header."""
     content = base64.b64decode(message["mime-base64"]) if "mime-base64" in message else message["mime"].encode()
     assert content.startswith(b"Received: from client.test ")
     return bytes(content[len(content) - message["size"] :])
 
 
 def digests(content: bytes) -> set[str]:
-    """Return the digests with and without the last line end, which DATA adds to content that has none."""
-    return {hashlib.sha256(octets).hexdigest() for octets in (content, content.removesuffix(b"\r\n"))}
+    """Return the digests with and without the final CRLF, which DATA adds if it is missing."""
+    return {hashlib.sha256(variant).hexdigest() for variant in (content, content.removesuffix(b"\r\n"))}

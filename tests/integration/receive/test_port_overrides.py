@@ -1,4 +1,4 @@
-"""One instance, several services: what ``key@port`` of the guide's example and of some more means to clients."""
+"""Per-port settings (``key@port``) as clients see them, using the guide's example and three more ports."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.support.raw_smtp import RawSmtpClient
 from tests.support.waiting import MAX_WAIT_S
 
 LOCAL, ELSEWHERE = "ann@local.example", "bob@elsewhere.example"
-FIELDS = b"Subject: hello\r\nX-MQ-Tag: mine\r\nX-MQ-Customer: 9\r\n\r\nhello\r\n"
+CONTENT = b"Subject: hello\r\nX-MQ-Tag: mine\r\nX-MQ-Customer: 9\r\n\r\nhello\r\n"
 
-#: The user of the secure port alone.
+#: A user that exists only on the implicit TLS port.
 OTHER_USER, OTHER_PASSWORD = "grace@example.org", "n0t the same"
 
-#: The only client of the internal port.
-INSIDE = "127.0.0.9"
+#: The only client that may connect to the internal port.
+INTERNAL_CLIENT_IP = "127.0.0.9"
 
 HOOK = """#!/bin/sh
 cat > /dev/null
@@ -34,12 +34,12 @@ exit 0
 
 
 class Instance(InboundRelay):
-    """The example, and beside it a port for the own network, one with a hook, and one that is closed.
+    """The guide's example, with three more ports.
 
     Attributes:
-        internal: Open to one address, which may relay.
-        hooked: Where a hook refuses every sender.
-        closed: Switched off.
+        internal: Accepts one client IP, which may relay.
+        hooked: Has a hook that rejects every sender.
+        closed: Is disabled.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -52,22 +52,21 @@ class Instance(InboundRelay):
         self.options |= {
             f"smtp-auth@{self.secure}": f"hardcoded://{OTHER_USER}:{OTHER_PASSWORD.replace(' ', '%20')}",
             f"smtp-relay@{self.internal}": "range",
-            f"smtp-range@{self.internal}": "192.0.2.1",  # the environment knows better
+            f"smtp-range@{self.internal}": "192.0.2.1",  # overridden by the environment
             f"smtp-hook@{self.hooked}": f"exec://{hook}",
             f"smtp-enabled@{self.closed}": "false",
         }
-        self.environment = {f"MTAQ_SMTP_RANGE__{self.internal}": INSIDE}
+        self.environment = {f"MTAQ_SMTP_RANGE__{self.internal}": INTERNAL_CLIENT_IP}
 
 
 @pytest.fixture(scope="module")
 def instance(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Instance]:
-    """The instance that all tests share."""
     instance = Instance(tmp_path_factory.mktemp("instance"))
     instance.start()
     try:
         instance.wait_ready()
         instance.local("add", LOCAL)
-        wait_until(lambda: answers(instance.mx, LOCAL)[-1].startswith("250"), "the local address to be known")
+        wait_until(lambda: rcpt_replies(instance.mx, LOCAL)[-1].startswith("250"), "the local address to be known")
         yield instance
     finally:
         instance.cleanup()
@@ -75,14 +74,13 @@ def instance(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Instance]:
 
 @pytest.fixture(scope="module")
 def inbox(instance: Instance) -> Iterator[Iterator[dict[str, Any]]]:
-    """What it has received."""
     with closing(messages(instance.address, "inbox")) as inbox:
         yield inbox
 
 
 @contextmanager
 def session(instance: Instance, port: int, user: str = "", password: str = "") -> Iterator[smtplib.SMTP]:
-    """A session under TLS, logged in if there is a user."""
+    """Open a TLS session, and authenticate if *user* is given."""
     with (
         smtplib.SMTP_SSL("127.0.0.1", port, timeout=MAX_WAIT_S, context=instance.trust)
         if port == instance.secure
@@ -96,22 +94,20 @@ def session(instance: Instance, port: int, user: str = "", password: str = "") -
         yield client
 
 
-def answers(port: int, *recipients: str) -> list[str]:
-    """Return the answer to each recipient, of a client that is nobody and speaks no TLS."""
+def rcpt_replies(port: int, *recipients: str) -> list[str]:
+    """Return the reply to each RCPT from an unauthenticated plaintext client."""
     with RawSmtpClient(port) as client:
         client.say("EHLO client.test")
         client.say("MAIL FROM:<eve@example.net>")
         return [client.say(f"RCPT TO:<{recipient}>") for recipient in recipients]
 
 
-def send(client: smtplib.SMTP, recipient: str, content: bytes = FIELDS) -> None:
-    """Send a message."""
+def send(client: smtplib.SMTP, recipient: str, content: bytes = CONTENT) -> None:
     assert client.sendmail("eve@example.net", [recipient], content) == {}
 
 
-def test_everybody_may_send_to_local_addresses_and_nobody_further(instance: Instance) -> None:
-    """The exchanger takes mail to local addresses from everybody; submission takes none without a login."""
-    assert [answer[:9] for answer in answers(instance.mx, LOCAL, ELSEWHERE)] == ["250 2.1.5", "550 5.7.1"]
+def test_mx_port_accepts_only_local_recipients_and_submission_requires_auth(instance: Instance) -> None:
+    assert [reply[:9] for reply in rcpt_replies(instance.mx, LOCAL, ELSEWHERE)] == ["250 2.1.5", "550 5.7.1"]
     for port in (instance.submission, instance.secure):
         with session(instance, port) as client:
             assert client.mail("eve@example.net")[0] == 530
@@ -120,8 +116,8 @@ def test_everybody_may_send_to_local_addresses_and_nobody_further(instance: Inst
         assert client.rcpt(ELSEWHERE)[0] == 250
 
 
-def test_logins_of_one_port_are_none_on_another(instance: Instance) -> None:
-    """The exchanger offers no AUTH, also under TLS; the other two know different users."""
+def test_smtp_auth_users_are_valid_only_on_their_own_port(instance: Instance) -> None:
+    """The MX port offers no AUTH at all, even over TLS."""
     with session(instance, instance.mx) as client:
         assert not client.has_extn("auth")
     for port, good, bad in (
@@ -135,15 +131,13 @@ def test_logins_of_one_port_are_none_on_another(instance: Instance) -> None:
             client.login(*bad)
 
 
-def test_logins_are_not_offered_in_clear(instance: Instance) -> None:
-    """On the submission port AUTH comes with TLS."""
+def test_submission_port_offers_no_auth_before_starttls(instance: Instance) -> None:
     with RawSmtpClient(instance.submission) as client:
         assert "AUTH" not in client.say("EHLO client.test")
         assert client.say("AUTH PLAIN AGEAYg==").startswith("538 5.7.11")
 
 
-def test_each_port_has_its_name_and_its_certificate(instance: Instance) -> None:
-    """Greeting, answer to EHLO and certificate are those of the service that the client came to."""
+def test_each_port_uses_its_own_hostname_and_certificate(instance: Instance) -> None:
     for port, name in ((instance.mx, EXCHANGER), (instance.submission, SUBMISSION), (instance.secure, SUBMISSION)):
         with session(instance, port) as client:
             assert isinstance(client.sock, ssl.SSLSocket)
@@ -156,17 +150,16 @@ def test_each_port_has_its_name_and_its_certificate(instance: Instance) -> None:
             assert client.greeting.startswith(f"220 {name} ")
 
 
-def test_each_port_announces_and_enforces_its_limits(instance: Instance) -> None:
-    """SIZE and the number of recipients differ, in what EHLO says and in what is refused."""
-    with RawSmtpClient(instance.mx) as exchanger, RawSmtpClient(instance.hooked) as other:
-        said = exchanger.say("EHLO client.test")
-        assert "SIZE 5242880" in said
-        assert "RCPTMAX=50" in said
-        assert "SIZE 10485760" in (said := other.say("EHLO client.test"))
-        assert "RCPTMAX=1000" in said
-        assert exchanger.say("MAIL FROM:<eve@example.net> SIZE=8000000").startswith("552 5.3.4")
-        exchanger.say("MAIL FROM:<eve@example.net>")
-        replies = [exchanger.say(f"RCPT TO:<{LOCAL}>") for _ in range(51)]
+def test_each_port_advertises_and_enforces_its_own_size_and_recipient_limits(instance: Instance) -> None:
+    with RawSmtpClient(instance.mx) as mx_client, RawSmtpClient(instance.hooked) as other:
+        ehlo_reply = mx_client.say("EHLO client.test")
+        assert "SIZE 5242880" in ehlo_reply
+        assert "RCPTMAX=50" in ehlo_reply
+        assert "SIZE 10485760" in (ehlo_reply := other.say("EHLO client.test"))
+        assert "RCPTMAX=1000" in ehlo_reply
+        assert mx_client.say("MAIL FROM:<eve@example.net> SIZE=8000000").startswith("552 5.3.4")
+        mx_client.say("MAIL FROM:<eve@example.net>")
+        replies = [mx_client.say(f"RCPT TO:<{LOCAL}>") for _ in range(51)]
         assert {reply[:9] for reply in replies[:50]} == {"250 2.1.5"}
         assert replies[50].startswith("452 4.5.3")
     with session(instance, instance.submission, USER, PASSWORD) as submission:
@@ -174,41 +167,39 @@ def test_each_port_announces_and_enforces_its_limits(instance: Instance) -> None
         assert {submission.rcpt(LOCAL)[0] for _ in range(51)} == {250}
 
 
-def test_fields_of_strangers_stay_and_those_of_users_become_properties(
+def test_x_mq_headers_are_applied_on_submission_port_but_not_on_mx_port(
     instance: Instance, inbox: Iterator[dict[str, Any]]
 ) -> None:
-    """On the exchanger x-mq fields are text; on submission they are taken."""
     with smtplib.SMTP("127.0.0.1", instance.mx, timeout=MAX_WAIT_S) as client:
         send(client, LOCAL)
     with session(instance, instance.submission, USER, PASSWORD) as client:
         send(client, ELSEWHERE)
-    exchanged, user = next(inbox), next(inbox)
-    assert b"X-MQ-Tag: mine\r\nX-MQ-Customer: 9\r\n" in exchanged["mime"].encode()
-    assert (exchanged["tags"], exchanged.get("customer")) == (["mx"], None)
+    from_mx, user = next(inbox), next(inbox)
+    assert b"X-MQ-Tag: mine\r\nX-MQ-Customer: 9\r\n" in from_mx["mime"].encode()
+    assert (from_mx["tags"], from_mx.get("customer")) == (["mx"], None)
     assert "X-MQ" not in user["mime"]
     assert (sorted(user["tags"]), user["customer"]) == (["mine", "submission"], "9")
-    assert [message["connection"]["local-port"] for message in (exchanged, user)] == [instance.mx, instance.submission]
-    assert [message["hostname"] for message in (exchanged, user)] == [EXCHANGER, SUBMISSION]
+    assert [message["connection"]["local-port"] for message in (from_mx, user)] == [instance.mx, instance.submission]
+    assert [message["hostname"] for message in (from_mx, user)] == [EXCHANGER, SUBMISSION]
 
 
-def test_a_range_of_one_port_keeps_others_out_and_lets_its_own_relay(
+def test_per_port_smtp_range_rejects_other_clients_and_lets_members_relay(
     instance: Instance, inbox: Iterator[dict[str, Any]]
 ) -> None:
-    """The environment's ``MTAQ_SMTP_RANGE__port`` counts above the file: one client is let in, and needs no login."""
+    """The range comes from ``MTAQ_SMTP_RANGE__<port>``, which overrides the configuration file."""
     with RawSmtpClient(instance.internal) as client:
         assert client.greeting.startswith("554 5.7.1")
-    with RawSmtpClient(instance.internal, source_ip=INSIDE) as client:
+    with RawSmtpClient(instance.internal, source_ip=INTERNAL_CLIENT_IP) as client:
         client.say("EHLO client.test")
         client.say("MAIL FROM:<eve@example.net>")
         assert client.say(f"RCPT TO:<{ELSEWHERE}>").startswith("250")
         assert client.data(b"Subject: from inside\r\n\r\n").startswith("250")
     message = next(inbox)
-    assert message["connection"]["remote-ip"] == INSIDE
+    assert message["connection"]["remote-ip"] == INTERNAL_CLIENT_IP
     assert "tags" not in message
 
 
-def test_a_hook_of_one_port_is_asked_there_alone(instance: Instance) -> None:
-    """The hook refuses all senders; on the other ports they are taken."""
+def test_per_port_hook_applies_only_to_its_port(instance: Instance) -> None:
     with RawSmtpClient(instance.hooked) as client:
         client.say("EHLO client.test")
         assert client.say("MAIL FROM:<eve@example.net>").startswith("550 5.7.1")
@@ -217,7 +208,6 @@ def test_a_hook_of_one_port_is_asked_there_alone(instance: Instance) -> None:
         assert client.say("MAIL FROM:<eve@example.net>").startswith("250")
 
 
-def test_a_port_that_is_switched_off_is_closed(instance: Instance) -> None:
-    """Nobody listens there, and the configuration is right all the same."""
+def test_disabled_port_refuses_connections(instance: Instance) -> None:
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", instance.closed), 5)

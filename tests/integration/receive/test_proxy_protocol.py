@@ -1,4 +1,4 @@
-"""A running relay behind a real haproxy, and behind proxies that lie, stall and stammer."""
+"""The PROXY protocol, with a real HAProxy and with forged, malformed and slow headers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ needs_haproxy = [
     pytest.mark.skipif(PROGRAM is None, reason="install haproxy (Debian package) to run this"),
 ]
 
-#: Who connects to the relay, where the proxy is reached, and who its client is.
+#: The proxy's source IP, its listening IP, and its client's IP.
 PROXY, FRONT, CLIENT = "127.0.0.1", "127.0.0.4", "127.0.0.3"
 V1 = f"PROXY TCP4 {CLIENT} {FRONT} 40112 25\r\n".encode()
 V2 = bytes.fromhex("0d0a0d0a000d0a515549540a2111000c") + bytes([127, 0, 0, 3, 127, 0, 0, 4]) + b"\x9c\xb0\x00\x19"
@@ -38,13 +38,13 @@ MESSAGE = b"EHLO client.test\r\nMAIL FROM:<ada@example.org>\r\nRCPT TO:<grace@ex
 INBOX_SCHEMA = json.loads((ROOT / "docs" / "schema" / "inbox.json").read_text(encoding="utf-8"))
 
 
-class Target(Relay):
-    """A reception with a plain and a secure port that believes what ``PROXY`` says of its clients.
+class ProxiedRelay(Relay):
+    """An SMTP server with a plaintext and an implicit TLS port, which trusts headers from ``PROXY``.
 
     Attributes:
-        secure_port: TLS from the first byte.
-        pem: Certificate and key of relay.test.
-        trust: A client's context that trusts it.
+        secure_port: The implicit TLS port.
+        pem: The certificate and key for relay.test.
+        trust: A client TLS context that trusts the certificate.
     """
 
     def __init__(self, directory: Path, **options: object) -> None:
@@ -64,13 +64,13 @@ class Target(Relay):
 
 
 class Inbox:
-    """What the relay has published."""
+    """The messages that the relay has published."""
 
     def __init__(self, messages: Iterator[Any]) -> None:
         self._messages = messages
 
     def next(self) -> dict[str, Any]:
-        """Wait for the next message, and return its JSON, which is valid."""
+        """Wait for the next message, validate it against the schema, and return its JSON without the content."""
         message = next(self._messages)
         message.ack()
         properties = {name: value for name, value in message.items() if name != "mime"}
@@ -79,7 +79,7 @@ class Inbox:
 
 
 @contextlib.contextmanager
-def running(target: Target) -> Iterator[tuple[Target, Inbox]]:
+def running(target: ProxiedRelay) -> Iterator[tuple[ProxiedRelay, Inbox]]:
     """Run *target* and consume its inbox."""
     try:
         target.start()
@@ -91,31 +91,30 @@ def running(target: Target) -> Iterator[tuple[Target, Inbox]]:
 
 
 @pytest.fixture(scope="module")
-def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Target, Inbox]]:
-    """A relay that all tests share."""
-    with running(Target(tmp_path_factory.mktemp("relay"))) as both:
-        yield both
+def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ProxiedRelay, Inbox]]:
+    with running(ProxiedRelay(tmp_path_factory.mktemp("relay"))) as relay_and_inbox:
+        yield relay_and_inbox
 
 
 @pytest.fixture(scope="module")
-def open_relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Target, Inbox]]:
-    """One that takes mail from everywhere."""
-    with running(Target(tmp_path_factory.mktemp("open"), smtp_range="0.0.0.0/0;::/0")) as both:
-        yield both
+def open_relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ProxiedRelay, Inbox]]:
+    """A relay that accepts clients from any IP."""
+    with running(ProxiedRelay(tmp_path_factory.mktemp("open"), smtp_range="0.0.0.0/0;::/0")) as relay_and_inbox:
+        yield relay_and_inbox
 
 
-class Talk:
-    """A client that begins with what it likes."""
+class RawClient:
+    """An SMTP client that first sends arbitrary bytes."""
 
-    def __init__(self, port: int, begin: bytes, *, source: str = PROXY, by_byte: bool = False) -> None:
+    def __init__(self, port: int, preamble: bytes, *, source: str = PROXY, by_byte: bool = False) -> None:
         self._sock = socket.create_connection(("127.0.0.1", port), 60, source_address=(source, 0))
         self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.port = self._sock.getsockname()[1]
-        for block in [begin[at : at + 1] for at in range(len(begin))] if by_byte else [begin]:
+        for block in [preamble[at : at + 1] for at in range(len(preamble))] if by_byte else [preamble]:
             self._sock.sendall(block)
         self._file = self._sock.makefile("rb")
 
-    def __enter__(self) -> Talk:
+    def __enter__(self) -> RawClient:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -123,7 +122,7 @@ class Talk:
         self._sock.close()
 
     def reply(self) -> str:
-        """Return the next reply's first three characters; empty when the server has closed."""
+        """Return the code of the next reply, or an empty string if the server closed the connection."""
         with contextlib.suppress(ConnectionResetError):
             while line := self._file.readline():
                 if line[3:4] != b"-":
@@ -131,7 +130,6 @@ class Talk:
         return ""
 
     def send(self, data: bytes) -> None:
-        """Send."""
         self._sock.sendall(data)
 
     def send_message(self) -> None:
@@ -143,58 +141,60 @@ class Talk:
         assert self.reply() == "250"
 
 
-# A proxy made by hand.
+# Hand-written headers.
 
 
 @pytest.mark.parametrize("case", cases("proxy/proxy"), ids=lambda case: str(case["id"]))
-def test_a_vector_is_what_the_json_says(open_relay: tuple[Target, Inbox], case: dict[str, Any]) -> None:
-    """After a right header a message is taken and has its addresses; after a wrong one the connection is closed."""
+def test_valid_proxy_header_sets_json_addresses_and_invalid_one_closes_connection(
+    open_relay: tuple[ProxiedRelay, Inbox], case: dict[str, Any]
+) -> None:
     target, inbox = open_relay
-    expect, begin = case["expect"], bytes.fromhex(case["hex"])
-    with Talk(target.port, begin, by_byte="send" in case) as talk:
-        assert talk.reply() == ("220" if expect["ok"] else "")
+    expect, preamble = case["expect"], bytes.fromhex(case["hex"])
+    with RawClient(target.port, preamble, by_byte="send" in case) as client:
+        assert client.reply() == ("220" if expect["ok"] else "")
         if not expect["ok"]:
             return
-        if begin.endswith(b"EHLO x.test\r\n"):
-            assert talk.reply() == "250"
-        talk.send_message()
+        if preamble.endswith(b"EHLO x.test\r\n"):
+            assert client.reply() == "250"
+        client.send_message()
         found = inbox.next()["connection"]
         if expect["src"] is None:
-            wanted: tuple[object, ...] = (PROXY, talk.port, "127.0.0.1", target.port)
+            expected: tuple[object, ...] = (PROXY, client.port, "127.0.0.1", target.port)
         else:
-            wanted = (expect["src"], expect["src_port"], expect["dst"], expect["dst_port"])
-        assert (found["remote-ip"], found["remote-port"], found["local-ip"], found["local-port"]) == wanted
-        assert found["proxy"] == {"ip": PROXY, "port": talk.port}
+            expected = (expect["src"], expect["src_port"], expect["dst"], expect["dst_port"])
+        assert (found["remote-ip"], found["remote-port"], found["local-ip"], found["local-port"]) == expected
+        assert found["proxy"] == {"ip": PROXY, "port": client.port}
         assert found["secure"] is (case["id"] == "v2-tcp4-tlvs")
 
 
 @pytest.mark.parametrize("header", [V1, V2], ids=["v1", "v2"])
-def test_header_and_client_hello_in_one_segment(relay: tuple[Target, Inbox], header: bytes) -> None:
-    """On the secure port TLS begins with the byte behind the header, though both came at once."""
+def test_implicit_tls_works_when_proxy_header_and_client_hello_share_a_segment(
+    relay: tuple[ProxiedRelay, Inbox], header: bytes
+) -> None:
     target, inbox = relay
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     session = target.trust.wrap_bio(incoming, outgoing, server_hostname="relay.test")
     with pytest.raises(ssl.SSLWantReadError):
         session.do_handshake()
-    with Talk(target.secure_port, header + outgoing.read()) as talk:
+    with RawClient(target.secure_port, header + outgoing.read()) as client:
 
         def until_done(step: Any, *arguments: Any) -> Any:
             while True:
                 try:
                     result = step(*arguments)
                 except ssl.SSLWantReadError:
-                    incoming.write(talk._sock.recv(65536))
+                    incoming.write(client._sock.recv(65536))
                 else:
-                    talk.send(outgoing.read())
+                    client.send(outgoing.read())
                     return result
 
         until_done(session.do_handshake)
-        said = b""
+        reply = b""
         for line in [b"", *MESSAGE.splitlines(keepends=True), b"Subject: hello\r\n\r\nhello\r\n.\r\n"]:
             if line:
                 until_done(session.write, line)
-            said = until_done(session.read, 65536)
-        assert said.startswith(b"250")
+            reply = until_done(session.read, 65536)
+        assert reply.startswith(b"250")
     found = inbox.next()
     assert found["connection"]["remote-ip"] == CLIENT
     assert found["connection"]["secure"] is True
@@ -202,80 +202,82 @@ def test_header_and_client_hello_in_one_segment(relay: tuple[Target, Inbox], hea
 
 
 @pytest.mark.parametrize("header", [V1, V2], ids=["v1", "v2"])
-def test_a_forged_header_is_bad_smtp(relay: tuple[Target, Inbox], header: bytes) -> None:
-    """From who is no trusted proxy a header is an unknown command, and the JSON has the true addresses."""
+def test_proxy_header_from_untrusted_client_is_an_unknown_command(
+    relay: tuple[ProxiedRelay, Inbox], header: bytes
+) -> None:
+    """The inbox JSON keeps the client's real address."""
     target, inbox = relay
-    with Talk(target.port, b"", source=CLIENT) as talk:
-        assert talk.reply() == "220"
+    with RawClient(target.port, b"", source=CLIENT) as client:
+        assert client.reply() == "220"
         forged = header.replace(b"127.0.0.3", b"192.0.2.66").replace(bytes([127, 0, 0, 3]), bytes([192, 0, 2, 66]))
-        talk.send(forged + b"\r\n")
-        talk.send(b"NOOP\r\n")
+        client.send(forged + b"\r\n")
+        client.send(b"NOOP\r\n")
         replies = []
-        while (reply := talk.reply()) != "250":
+        while (reply := client.reply()) != "250":
             replies.append(reply)
         assert set(replies) == {"500"}
-        talk.send_message()
+        client.send_message()
         found = inbox.next()["connection"]
-        assert (found["remote-ip"], found["remote-port"], found["local-ip"]) == (CLIENT, talk.port, "127.0.0.1")
+        assert (found["remote-ip"], found["remote-port"], found["local-ip"]) == (CLIENT, client.port, "127.0.0.1")
         assert "proxy" not in found
 
 
-def test_the_range_is_for_clients_and_not_for_proxies(relay: tuple[Target, Inbox]) -> None:
-    """A client outside of it is refused behind a proxy, too; the proxy is let in to see how we are."""
+def test_smtp_range_applies_to_proxied_client_not_to_proxy(relay: tuple[ProxiedRelay, Inbox]) -> None:
+    """The proxy's own LOCAL connections, such as health checks, are accepted."""
     target, inbox = relay
-    with Talk(target.port, V1.replace(b"127.0.0.3", b"127.0.0.9")) as talk:
-        assert talk.reply() == "554"
-    with Talk(target.port, b"PROXY UNKNOWN\r\n") as talk:
-        assert talk.reply() == "554"
-    with Talk(target.secure_port, V1.replace(b"127.0.0.3", b"127.0.0.9")) as talk:
-        assert talk.reply() == ""
-    with Talk(target.port, LOCAL) as talk:
-        assert talk.reply() == "220"
-        talk.send_message()
+    with RawClient(target.port, V1.replace(b"127.0.0.3", b"127.0.0.9")) as client:
+        assert client.reply() == "554"
+    with RawClient(target.port, b"PROXY UNKNOWN\r\n") as client:
+        assert client.reply() == "554"
+    with RawClient(target.secure_port, V1.replace(b"127.0.0.3", b"127.0.0.9")) as client:
+        assert client.reply() == ""
+    with RawClient(target.port, LOCAL) as client:
+        assert client.reply() == "220"
+        client.send_message()
         assert inbox.next()["connection"]["remote-ip"] == PROXY
     refused = wait_until(
         lambda: [event for event in target.events("session.refused") if event["peer_ip"] == "127.0.0.9"],
-        "the refusal's line",
+        "the rejection to be logged",
     )
     assert (refused[0]["proxy_ip"], refused[0]["reply_code"]) == (PROXY, 554)
 
 
-def is_full_of_slow_ones(target: Target) -> bool:
-    """Is there no room for a third while two proxies have not said all of their header? They have five seconds."""
-    with Talk(target.port, b"PROXY"), Talk(target.secure_port, b""), Talk(target.port, V2) as third:
+def slow_proxies_fill_all_slots(target: ProxiedRelay) -> bool:
+    """Return whether a third connection gets 421 while two others have not finished their PROXY headers."""
+    with RawClient(target.port, b"PROXY"), RawClient(target.secure_port, b""), RawClient(target.port, V2) as third:
         return third.reply() == "421"
 
 
-def is_greeted(target: Target) -> bool:
-    """Is there room for a client?"""
-    with Talk(target.port, V2) as talk:
-        return talk.reply() == "220"
+def is_greeted(target: ProxiedRelay) -> bool:
+    """Return whether a new client gets a 220 greeting."""
+    with RawClient(target.port, V2) as client:
+        return client.reply() == "220"
 
 
-def test_proxies_that_stall_and_lie_give_their_slots_back(tmp_path: Path) -> None:
-    """Each wrong header is a line and a number, and afterwards all slots are free; slow proxies count meanwhile."""
-    with running(Target(tmp_path, smtp_connections_in=2, smtp_connections_wait=0)) as (target, _):
-        for begin in (b"EHLO x.test\r\n", b"PROXY \r\n", b"\r\n\r\nEHLO", LOCAL[:12] + b"\x11\x00\x00\x00"):
+def test_invalid_and_slow_proxy_headers_release_their_connection_slots(tmp_path: Path) -> None:
+    """Each invalid header is logged and counted. A slow proxy occupies a slot until it times out."""
+    with running(ProxiedRelay(tmp_path, smtp_connections_in=2, smtp_connections_wait=0)) as (target, _):
+        for preamble in (b"EHLO x.test\r\n", b"PROXY \r\n", b"\r\n\r\nEHLO", LOCAL[:12] + b"\x11\x00\x00\x00"):
             for port in (target.port, target.secure_port):
-                with Talk(port, begin) as talk:
-                    assert talk.reply() == ""
-        wait_until(lambda: len(target.events("proxy.refused")) == 8, "a line for each")
+                with RawClient(port, preamble) as client:
+                    assert client.reply() == ""
+        wait_until(lambda: len(target.events("proxy.refused")) == 8, "each rejection to be logged")
         assert {event["peer_ip"] for event in target.events("proxy.refused")} == {PROXY}
-        with Talk(target.secure_port, b"") as slow:
-            assert slow.reply() == ""  # closed in time
-        wait_until(lambda: is_full_of_slow_ones(target), "a client beyond two slow proxies to be told 421")
+        with RawClient(target.secure_port, b"") as slow:
+            assert slow.reply() == ""  # closed after the header timeout
+        wait_until(lambda: slow_proxies_fill_all_slots(target), "two slow proxies to fill both slots")
         wait_until(lambda: is_greeted(target), "a client to be greeted again")
         with urllib.request.urlopen(f"http://127.0.0.1:{target.metrics_port}/metrics", timeout=MAX_WAIT_S) as page:
             assert re.search(rb"mtaq_proxy_headers_refused_total (9|[1-9][0-9]+)\.0", page.read())
 
 
-# A real one.
+# A real HAProxy.
 
 
-class Fronts:
-    """The ports of a haproxy before *target*, one for each way to speak to it."""
+class Frontends:
+    """HAProxy frontends for *target*, one for each PROXY protocol variant."""
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: ProxiedRelay) -> None:
         self.configuration = DEFAULTS
         self.listens: dict[str, tuple[str, int]] = {}
         ssl_bind = f"ssl crt {target.pem}"
@@ -295,19 +297,19 @@ class Fronts:
 
 
 @pytest.fixture(scope="module")
-def fronts(relay: tuple[Target, Inbox], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fronts]:
-    """A haproxy before the shared relay."""
-    found = Fronts(relay[0])
+def frontends(relay: tuple[ProxiedRelay, Inbox], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Frontends]:
+    """An HAProxy in front of the shared relay."""
+    found = Frontends(relay[0])
     with Haproxy(tmp_path_factory.mktemp("haproxy"), found.configuration, listens=tuple(found.listens.values())):
         yield found
 
 
-class Sent:
-    """One message sent to a front, in one of three ways: ``plain``, ``starttls`` or ``tls``."""
+class SentMessage:
+    """Sends one message to a frontend. *tls_mode* is ``plain``, ``starttls`` or ``tls``."""
 
-    def __init__(self, target: Target, address: tuple[str, int], way: str) -> None:
+    def __init__(self, target: ProxiedRelay, address: tuple[str, int], tls_mode: str) -> None:
         source = (CLIENT, 0)
-        if way == "tls":
+        if tls_mode == "tls":
             client: smtplib.SMTP = smtplib.SMTP_SSL(
                 *address, timeout=MAX_WAIT_S, source_address=source, context=target.trust, local_hostname="client.test"
             )
@@ -315,7 +317,7 @@ class Sent:
             client = smtplib.SMTP(*address, timeout=MAX_WAIT_S, source_address=source, local_hostname="client.test")
         with client:
             client.ehlo()
-            if way == "starttls":
+            if tls_mode == "starttls":
                 client.starttls(context=target.trust)
                 client.ehlo()
             assert client.sock is not None
@@ -325,41 +327,41 @@ class Sent:
 
 
 @pytest.mark.parametrize(
-    ("front", "way"),
+    ("front", "tls_mode"),
     [("v1", "plain"), ("v2", "plain"), ("v1", "starttls"), ("v2", "starttls"), ("v1-tls", "tls"), ("v2-tls", "tls")],
 )
-@pytest.mark.usefixtures("fronts")
+@pytest.mark.usefixtures("frontends")
 class TestBehindHaproxy:
-    """Mail through a haproxy that passes TCP on."""
+    """HAProxy passes the TCP stream through."""
 
     pytestmark = needs_haproxy
 
-    def test_the_client_and_its_port_are_known(
-        self, relay: tuple[Target, Inbox], fronts: Fronts, front: str, way: str
+    def test_inbox_json_has_client_frontend_and_proxy_addresses(
+        self, relay: tuple[ProxiedRelay, Inbox], frontends: Frontends, front: str, tls_mode: str
     ) -> None:
-        """The JSON has client, haproxy and the address the client connected to, in clear and in TLS that ends here."""
         target, inbox = relay
-        sent = Sent(target, fronts.listens[front], way)
+        sent = SentMessage(target, frontends.listens[front], tls_mode)
         found = inbox.next()
         connection = found["connection"]
         assert (connection["remote-ip"], connection["remote-port"]) == (CLIENT, sent.port)
-        assert (connection["local-ip"], connection["local-port"]) == fronts.listens[front]
+        assert (connection["local-ip"], connection["local-port"]) == frontends.listens[front]
         assert connection["proxy"]["ip"] == PROXY
-        assert connection["secure"] is (way != "plain")
-        assert sent.offers_starttls is (way == "plain")
+        assert connection["secure"] is (tls_mode != "plain")
+        assert sent.offers_starttls is (tls_mode == "plain")
         assert found["ips"] == [FRONT]
 
 
 @pytest.mark.parametrize(("front", "cipher"), [("ssl-cn", ""), ("ssl-cipher", "TLS_AES_256_GCM_SHA384")])
-class TestBehindHaproxyThatSpeaksTls:
-    """Mail through a haproxy where TLS ends."""
+class TestBehindTlsTerminatingHaproxy:
+    """HAProxy terminates TLS."""
 
     pytestmark = needs_haproxy
 
-    def test_its_tls_counts(self, relay: tuple[Target, Inbox], fronts: Fronts, front: str, cipher: str) -> None:
-        """The session is secure, with the version and what else haproxy tells; STARTTLS is not offered again."""
+    def test_tls_terminated_by_proxy_marks_session_secure_and_hides_starttls(
+        self, relay: tuple[ProxiedRelay, Inbox], frontends: Frontends, front: str, cipher: str
+    ) -> None:
         target, inbox = relay
-        sent = Sent(target, fronts.listens[front], "tls")
+        sent = SentMessage(target, frontends.listens[front], "tls")
         connection = inbox.next()["connection"]
         assert connection["secure"] is True
         assert connection["tls"] == {"version": "TLSv1.3", "cipher": cipher}
@@ -367,19 +369,18 @@ class TestBehindHaproxyThatSpeaksTls:
         assert not sent.offers_starttls
 
 
-# The guide.
+# The examples in the guide.
 
 GUIDE = section("inbound-smtp.md", "PROXY protocol")
 
 
-class TestTheGuide:
-    """The examples of the guide are run as they stand, on other addresses."""
+class TestProxyProtocolGuide:
+    """The guide's examples run unchanged, except for their addresses."""
 
     pytestmark = needs_haproxy
 
-    def test_its_examples_work(self, tmp_path: Path) -> None:
-        """haproxy and mtaq, configured as the guide has it, take mail on each port; the health check finds us well."""
-        target = Target(tmp_path)
+    def test_documented_haproxy_configuration_accepts_mail_and_health_checks(self, tmp_path: Path) -> None:
+        target = ProxiedRelay(tmp_path)
         [configuration] = blocks(GUIDE)
         ports = {name: free_port(FRONT) for name in ("smtp", "smtps", "terminated")}
         for old, new in (
@@ -394,25 +395,27 @@ class TestTheGuide:
         for line in configuration.splitlines():
             key, _, value = line.partition(": ")
             target.options[key] = value
-        passing, ending = blocks(GUIDE, "haproxy")
-        passing, ending = (
+        passthrough, terminating = blocks(GUIDE, "haproxy")
+        passthrough, terminating = (
             text.replace("10.0.0.11:25", f"127.0.0.1:{target.port}")
             .replace("10.0.0.11:465", f"127.0.0.1:{target.secure_port}")
             .replace("192.0.2.10:25", f"{FRONT}:{ports['smtp']}")
             .replace("/etc/haproxy/mail.example.com.pem", str(target.pem))
-            for text in (passing, ending)
+            for text in (passthrough, terminating)
         )
-        passing = passing.replace("192.0.2.10:465", f"{FRONT}:{ports['smtps']}")
-        ending = ending.replace("192.0.2.10:465", f"{FRONT}:{ports['terminated']}").replace("smtps", "terminated")
+        passthrough = passthrough.replace("192.0.2.10:465", f"{FRONT}:{ports['smtps']}")
+        terminating = terminating.replace("192.0.2.10:465", f"{FRONT}:{ports['terminated']}").replace(
+            "smtps", "terminated"
+        )
         with running(target) as (_, inbox):
             listens = tuple((FRONT, port) for port in ports.values())
-            with Haproxy(tmp_path, passing + ending, listens=listens):
-                for name, way in (("smtp", "starttls"), ("smtps", "tls"), ("terminated", "tls")):
-                    Sent(target, (FRONT, ports[name]), way)
+            with Haproxy(tmp_path, passthrough + terminating, listens=listens):
+                for name, tls_mode in (("smtp", "starttls"), ("smtps", "tls"), ("terminated", "tls")):
+                    SentMessage(target, (FRONT, ports[name]), tls_mode)
                     found = inbox.next()
                     assert found["connection"]["remote-ip"] == CLIENT
                     assert found["connection"]["secure"] is True
-                    assert "ips" not in found  # unmappable
+                    assert "ips" not in found  # the frontend's IP is in smtp-unmappable-ips
                 checks = wait_until(
                     lambda: [e for e in target.events("session.closed") if e.get("helo") == "haproxy.example.com"],
                     "a health check",

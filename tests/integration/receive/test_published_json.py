@@ -1,4 +1,4 @@
-"""What a running relay publishes keeps to the schemas in docs/schema."""
+"""Everything that a running relay publishes conforms to the schemas in docs/schema."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.instance import ROOT, Relay, Sink
 from tests.support.waiting import MAX_WAIT_S
 
 EXPECTED = {"inbox": 3, "results": 4, "success": 2, "failure": 2, "retry": 1}
-"""Queue → how many messages come there: three are received, one more is put into the outbox by a script."""
+"""The expected number of messages per queue. Three arrive by SMTP, and one is published straight to the outbox."""
 CONTENTS = {
     "plain@example.com": b"Subject: hello\r\n\r\nit works\r\n",
     "binary@example.com": b"Subject: hello\r\n\r\n\xff\xfe\r\n",
@@ -28,7 +28,7 @@ CONTENTS = {
 }
 
 
-def problems(kind: str, body: bytes) -> list[str]:
+def schema_errors(kind: str, body: bytes) -> list[str]:
     schema = json.loads((ROOT / "docs" / "schema" / f"{kind}.json").read_text(encoding="utf-8"))
     return [
         f"{error.json_path}: {error.message}" for error in Draft202012Validator(schema).iter_errors(json.loads(body))
@@ -42,8 +42,7 @@ def send(port: int) -> None:
 
 
 @pytest.mark.slow
-async def test_everything_published_is_valid(tmp_path: Path) -> None:
-    """Received messages, delivered, deferred and failed results are valid by their schemas, with the AMQP type."""
+async def test_inbox_and_result_messages_match_their_json_schemas_and_amqp_types(tmp_path: Path) -> None:
     certificate = tmp_path / "sink.pem"
     trustme.CA().issue_cert("sink.test").private_key_and_cert_chain_pem.write_to_path(str(certificate))
     sink = Sink(tmp_path, "--certificate", str(certificate))
@@ -64,7 +63,7 @@ async def test_everything_published_is_valid(tmp_path: Path) -> None:
     for name, messages in published.items():
         kind, amqp_type = ("inbox", INBOX_TYPE) if name == "inbox" else ("result", RESULT_TYPE)
         for message in messages:
-            assert problems(kind, message.body) == []
+            assert schema_errors(kind, message.body) == []
             assert message.type == amqp_type
     assert {name: len(messages) for name, messages in published.items()} == EXPECTED
     states = sorted(results_of(message)[-1]["state"] for message in published["failure"])
@@ -77,7 +76,7 @@ def results_of(message: QueueDelivery) -> list[dict[str, Any]]:
 
 
 async def collect(broker: EmbeddedBroker, port: int) -> dict[str, list[QueueDelivery]]:
-    """Send, pass everything on with orders that make it end in different ways, and return what was published."""
+    """Send the messages, forward them to the outbox, and return everything that was published, by queue."""
     published: dict[str, list[QueueDelivery]] = defaultdict(list)
     arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
     for name in EXPECTED:
@@ -89,20 +88,20 @@ async def collect(broker: EmbeddedBroker, port: int) -> dict[str, list[QueueDeli
             message.ack()
             published[message.queue].append(message)
             if message.queue == "inbox":
-                assert problems("outbox", message.body) == []
-                await put(broker, orders(json.loads(message.body)))
+                assert schema_errors("outbox", message.body) == []
+                await publish_to_outbox(broker, with_delivery_options(json.loads(message.body)))
                 if len(published["inbox"]) == 1:
-                    await put(broker, {"recipient": "no address", "mime": "x"})
+                    await publish_to_outbox(broker, {"recipient": "no address", "mime": "x"})
     return published
 
 
-def orders(message: dict[str, Any]) -> dict[str, Any]:
-    """Have one message fail after a retry: the sink's certificate cannot be verified."""
+def with_delivery_options(message: dict[str, Any]) -> dict[str, Any]:
+    """Make one message fail after a retry, by requiring a certificate check that the sink cannot pass."""
     if message["recipient"].startswith("no-tls"):
         return message | {"security": "verified", "retries": [1], "maxattempts": 2}
     return message
 
 
-async def put(broker: EmbeddedBroker, message: dict[str, Any]) -> None:
-    assert problems("outbox", orjson.dumps(message)) == []
+async def publish_to_outbox(broker: EmbeddedBroker, message: dict[str, Any]) -> None:
+    assert schema_errors("outbox", orjson.dumps(message)) == []
     await broker.publish("outbox", QueueMessage(body=orjson.dumps(message), type=OUTBOX_TYPE), timeout_s=MAX_WAIT_S)

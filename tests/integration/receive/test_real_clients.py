@@ -1,6 +1,6 @@
-"""Programs that people send mail with deliver over every port, directly and through a real haproxy.
+"""Real mail clients send through every port, directly and through HAProxy.
 
-Each test is one client on one route; what it sent is looked for in the inbox, where the JSON says how it came.
+Each test sends one message with one client on one route, and checks the connection details in the inbox JSON.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.peers
 
-#: Debian's Node.js looks for Debian's packages here, that of others does not.
+#: Debian's Node.js packages, which other Node.js builds do not find by default.
 NODE_PATH = "/usr/share/nodejs"
 
-#: Where haproxy is reached, and whence it connects.
+#: HAProxy's listening IP and its source IP.
 FRONT, PROXY = "127.0.0.4", "127.0.0.7"
 
-#: A login that does without a file of hashes, so that SCRAM is offered as well.
+#: A backend with a plaintext password, so that SCRAM is offered too.
 LOGINS = f"hardcoded://{USER}:{PASSWORD.replace(' ', '%20').replace(',', '%2C')}"
 
 Tls = Literal["none", "starttls", "implicit"]
@@ -44,15 +44,15 @@ Tls = Literal["none", "starttls", "implicit"]
 
 @dataclass(frozen=True)
 class Route:
-    """A way to the relay.
+    """One way for a client to reach the relay.
 
     Attributes:
-        name: Its own, and the first label of its recipients' domain.
-        ip: Where a client connects to.
-        port: The same.
-        tls: How TLS begins.
-        mechanism: How the client logs in; empty where it does not.
-        host: The name that the certificate is for.
+        name: The route's name, which is also the first label of its recipient domain.
+        ip: The IP that the client connects to.
+        port: The port that the client connects to.
+        tls: How TLS is negotiated.
+        mechanism: The AUTH mechanism, or empty for none.
+        host: The host name in the certificate.
     """
 
     name: str
@@ -64,11 +64,11 @@ class Route:
 
     @property
     def recipient(self) -> str:
-        """Somebody behind this route; on the exchanger's routes all of the domain is local."""
+        """A recipient for this route. On the MX routes, its domain is local."""
         return f"grace@{self.name}.example.com"
 
 
-#: Port, TLS, mechanism of every route; ``proxied-`` stands for the way through haproxy.
+#: The port, TLS mode and AUTH mechanism of each route. ``proxied-`` routes go through HAProxy.
 ROUTES: dict[str, tuple[str, Tls, str]] = {
     "mx": ("mx", "none", ""),
     "submission-plain": ("submission", "starttls", "PLAIN"),
@@ -92,28 +92,27 @@ class Harness:
         stack.callback(self.relay.cleanup)
         self.relay.wait_ready()
         self.relay.local("add", "*@mx.example.com", "*@proxied-mx.example.com")
-        self.fronts = {name: free_port(FRONT) for name in ("mx", "submission", "secure")}
+        self.frontend_ports = {name: free_port(FRONT) for name in ("mx", "submission", "secure")}
         sections = (
             f"listen {name}\n    bind {FRONT}:{front}\n"
             f"    server relay 127.0.0.1:{getattr(self.relay, name)} send-proxy-v2 source {PROXY}\n"
-            for name, front in self.fronts.items()
+            for name, front in self.frontend_ports.items()
         )
-        listens = tuple((FRONT, front) for front in self.fronts.values())
+        listens = tuple((FRONT, front) for front in self.frontend_ports.values())
         stack.enter_context(Haproxy(directory, DEFAULTS + "".join(sections), listens=listens))
         self._inbox = messages(self.relay.address, "inbox")
         stack.callback(self._inbox.close)
         wait_until(self._knows_local_addresses, "the local addresses to be known")
 
     def route(self, name: str) -> Route:
-        """Return a route by its name."""
         port, tls, mechanism = ROUTES[name]
         host = EXCHANGER if port == "mx" else SUBMISSION
         if name.startswith("proxied-"):
-            return Route(name, FRONT, self.fronts[port], tls, mechanism, host)
+            return Route(name, FRONT, self.frontend_ports[port], tls, mechanism, host)
         return Route(name, "127.0.0.1", getattr(self.relay, port), tls, mechanism, host)
 
-    def arrived(self, route: Route, subject: str) -> dict[str, Any]:
-        """Wait for a message and return its connection, after a look at everything that a route says about it."""
+    def wait_for_connection_details(self, route: Route, subject: str) -> dict[str, Any]:
+        """Wait for a message, check that it came by *route*, and return its ``connection`` property."""
         message = next(message for message in self._inbox if f"Subject: {subject}\r\n" in message["mime"])
         assert message["recipient"] == route.recipient
         connection: dict[str, Any] = message["connection"]
@@ -128,7 +127,7 @@ class Harness:
         return connection
 
     def mechanisms(self) -> list[str]:
-        """Return how clients have logged in so far."""
+        """Return the AUTH mechanisms of all logins so far."""
         return [event["mechanism"] for event in self.relay.events("login.accepted")]
 
     def _knows_local_addresses(self) -> bool:
@@ -140,7 +139,6 @@ class Harness:
 
 @pytest.fixture(scope="module")
 def harness() -> Iterator[Harness]:
-    """What all clients share."""
     if PROGRAM is None:
         pytest.skip("install haproxy (Debian package) to run this")
     with ExitStack() as stack:
@@ -148,8 +146,8 @@ def harness() -> Iterator[Harness]:
 
 
 def run(command: list[str], text: str = "", **environment: str) -> str:
-    """Run a client with *text* as its input; return what it printed, once it ended well."""
-    done = subprocess.run(
+    """Run a client with *text* on stdin, expect success, and return its output."""
+    result = subprocess.run(
         command,
         input=text,
         capture_output=True,
@@ -158,20 +156,19 @@ def run(command: list[str], text: str = "", **environment: str) -> str:
         check=False,
         env=os.environ | environment,
     )
-    assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}"
-    return done.stdout
+    assert result.returncode == 0, f"{command}\n{result.stdout}\n{result.stderr}"
+    return result.stdout
 
 
 def content(route: Route, subject: str) -> str:
-    """Return a message as it is piped into a client."""
+    """Return a message for a client's stdin."""
     return f"From: <{USER}>\nTo: <{route.recipient}>\nSubject: {subject}\n\n.it works\n"
 
 
-# The clients. Each sends one message over a route, and trusts nobody but the relay's authority.
+# The clients. Each sends one message over a route, and trusts only the relay's CA.
 
 
-def by_swaks(harness: Harness, route: Route, subject: str) -> None:
-    """swaks."""
+def send_with_swaks(harness: Harness, route: Route, subject: str) -> None:
     command = ["swaks", "--server", route.ip, "--port", str(route.port), "--from", USER, "--to", route.recipient]
     command += ["--header", f"Subject: {subject}", "--suppress-data"]
     if route.tls != "none":
@@ -182,8 +179,7 @@ def by_swaks(harness: Harness, route: Route, subject: str) -> None:
     run(command)
 
 
-def by_curl(harness: Harness, route: Route, subject: str) -> None:
-    """curl."""
+def send_with_curl(harness: Harness, route: Route, subject: str) -> None:
     name = route.host if route.tls != "none" else route.ip
     scheme = "smtps" if route.tls == "implicit" else "smtp"
     command = ["curl", "--silent", "--show-error", "--url", f"{scheme}://{name}:{route.port}/client.test"]
@@ -196,8 +192,7 @@ def by_curl(harness: Harness, route: Route, subject: str) -> None:
     run(command, content(route, subject))
 
 
-def by_msmtp(harness: Harness, route: Route, subject: str) -> None:
-    """msmtp."""
+def send_with_msmtp(harness: Harness, route: Route, subject: str) -> None:
     lines = [
         "account default", f"host {route.ip}", f"port {route.port}", f"from {USER}",
         f"tls {'off' if route.tls == 'none' else 'on'}", f"tls_starttls {'on' if route.tls == 'starttls' else 'off'}",
@@ -211,8 +206,7 @@ def by_msmtp(harness: Harness, route: Route, subject: str) -> None:
     run(["msmtp", "--file", str(configuration), route.recipient], content(route, subject))
 
 
-def by_smtplib(harness: Harness, route: Route, subject: str) -> None:
-    """Python's smtplib."""
+def send_with_smtplib(harness: Harness, route: Route, subject: str) -> None:
     session: smtplib.SMTP
     if route.tls == "implicit":
         session = smtplib.SMTP_SSL(route.ip, route.port, timeout=MAX_WAIT_S, context=harness.relay.trust)
@@ -236,8 +230,7 @@ require("nodemailer").createTransport(options).sendMail(message, (error) => {
 """
 
 
-def by_nodemailer(harness: Harness, route: Route, subject: str) -> None:
-    """nodemailer."""
+def send_with_nodemailer(harness: Harness, route: Route, subject: str) -> None:
     options: dict[str, Any] = {
         "host": route.ip, "port": route.port, "secure": route.tls == "implicit",
         "ignoreTLS": route.tls == "none", "requireTLS": route.tls == "starttls",
@@ -249,8 +242,8 @@ def by_nodemailer(harness: Harness, route: Route, subject: str) -> None:
     run(["node", "-e", NODEMAILER], json.dumps({"options": options, "message": message}), NODE_PATH=NODE_PATH)
 
 
-def by_openssl(harness: Harness, route: Route, subject: str) -> None:
-    """A person with openssl s_client; it speaks TLS on every port."""
+def send_with_openssl(harness: Harness, route: Route, subject: str) -> None:
+    """Type the dialog into ``openssl s_client``, which uses TLS on every port."""
     command = ["openssl", "s_client", "-quiet", "-connect", f"{route.ip}:{route.port}", "-verify_return_error"]
     command += ["-CAfile", str(harness.relay.authority), "-verify_hostname", route.host]
     command += [] if route.tls == "implicit" else ["-starttls", "smtp"]
@@ -264,7 +257,7 @@ def by_openssl(harness: Harness, route: Route, subject: str) -> None:
         assert client.stdin is not None
         assert client.stdout is not None
         try:
-            # With STARTTLS it keeps to itself what it was told before the handshake.
+            # With STARTTLS, s_client does not print the replies from before the handshake.
             replies = [first_digit(client.stdout)] if route.tls == "implicit" else []
             for line in lines:
                 client.stdin.write(line.encode() + b"\r\n")
@@ -275,7 +268,6 @@ def by_openssl(harness: Harness, route: Route, subject: str) -> None:
 
 
 def encoded(text: str) -> str:
-    """Return *text* in base64."""
     return b64encode(text.encode()).decode()
 
 
@@ -287,39 +279,39 @@ def first_digit(stream: Any) -> str:
 
 
 CLIENTS: dict[str, tuple[str, Callable[[Harness, Route, str], None]]] = {
-    "swaks": (program_path("swaks"), by_swaks),
-    "curl": (program_path("curl"), by_curl),
-    "msmtp": (program_path("msmtp"), by_msmtp),
-    "smtplib": ("", by_smtplib),
-    "node-nodemailer": (f"{NODE_PATH}/nodemailer/package.json", by_nodemailer),
-    "openssl": (program_path("openssl"), by_openssl),
+    "swaks": (program_path("swaks"), send_with_swaks),
+    "curl": (program_path("curl"), send_with_curl),
+    "msmtp": (program_path("msmtp"), send_with_msmtp),
+    "smtplib": ("", send_with_smtplib),
+    "node-nodemailer": (f"{NODE_PATH}/nodemailer/package.json", send_with_nodemailer),
+    "openssl": (program_path("openssl"), send_with_openssl),
 }
-"""Debian package, what it brings, and how it sends."""
+"""For each client: a file that shows it is installed, and a function that sends with it."""
 
 
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("name", ROUTES)
-def test_a_client_delivers(harness: Harness, client: str, name: str) -> None:
-    """The message is in the inbox, with the port, the TLS and the user by which it came."""
+def test_real_client_delivers_on_every_port_with_expected_tls_and_auth(
+    harness: Harness, client: str, name: str
+) -> None:
     program, send = CLIENTS[client]
     if program and not Path(program).exists():
         pytest.skip(f"install {client} (Debian package) to run this")
     route, subject, before = harness.route(name), f"{client} {uuid.uuid4().hex}", len(harness.mechanisms())
     send(harness, route, subject)
-    connection = harness.arrived(route, subject)
+    connection = harness.wait_for_connection_details(route, subject)
     assert connection["secure"] is (route.tls != "none" or client == "openssl")
     assert harness.mechanisms()[before:] == ([route.mechanism] if route.mechanism else [])
 
 
 @pytest.mark.skipif(shutil.which("msmtp") is None, reason="install msmtp (Debian package) to run this")
 @pytest.mark.parametrize("name", ["submission-plain", "secure", "proxied-secure"])
-def test_a_client_logs_in_with_scram(harness: Harness, name: str) -> None:
-    """msmtp proves that it knows the password without sending it, and that the relay does."""
+def test_msmtp_authenticates_with_scram_sha_256(harness: Harness, name: str) -> None:
     known = harness.route(name)
     route = Route(known.name, known.ip, known.port, known.tls, "SCRAM-SHA-256", known.host)
     subject = f"scram {uuid.uuid4().hex}"
-    by_msmtp(harness, route, subject)
-    harness.arrived(route, subject)
+    send_with_msmtp(harness, route, subject)
+    harness.wait_for_connection_details(route, subject)
     assert harness.mechanisms()[-1] == "SCRAM-SHA-256"
 
 
@@ -327,7 +319,7 @@ def test_a_client_logs_in_with_scram(harness: Harness, name: str) -> None:
 
 
 class Smarthost(Postfix):
-    """A Postfix that sends everything on to the relay, each domain over the route that has its name."""
+    """A Postfix that relays all mail to mtaq, using for each domain the route of the same name."""
 
     name = "smarthost"
 
@@ -336,7 +328,7 @@ class Smarthost(Postfix):
         settings = (
             f"smtp_tls_CAfile = {harness.relay.authority}\nsmtp_sasl_tls_security_options = noanonymous\n"
             "smtp_sasl_security_options = noanonymous\n"
-            # What a busy machine kept it from sending at once is tried again at once.
+            # Retry immediately if a busy machine caused a deferral.
             "minimal_backoff_time = 1s\nmaximal_backoff_time = 2s\nqueue_run_delay = 1s\n"
         )
         super().__init__(harness.directory, sessions=10, settings=settings)
@@ -350,11 +342,11 @@ class Smarthost(Postfix):
             main.write(f"smtp_sasl_password_maps = texthash:{configuration}/passwords\n")
         with (configuration / "master.cf").open("a") as master:
             master.write("tlsmgr unix - - n 1000? 1 tlsmgr\n")
-            master.writelines(service(route) for route in routes)
+            master.writelines(master_cf_entry(route) for route in routes)
 
 
-def service(route: Route) -> str:
-    """Return the lines of master.cf that make Postfix's client keep to a route."""
+def master_cf_entry(route: Route) -> str:
+    """Return the master.cf entry for a Postfix transport that uses *route*."""
     options = [f"smtp_tls_security_level={'none' if route.tls == 'none' else 'secure'}"]
     options += [f"smtp_tls_wrappermode={'yes' if route.tls == 'implicit' else 'no'}"]
     options += [f"smtp_tls_secure_cert_match={route.host}"]
@@ -365,7 +357,6 @@ def service(route: Route) -> str:
 
 @pytest.fixture(scope="module")
 def smarthost(harness: Harness) -> Iterator[Smarthost]:
-    """Postfix, which every test of it shares."""
     if not can_run_postfix():
         pytest.skip("install postfix (Debian package) and be root to run this")
     postfix = Smarthost(harness)
@@ -377,18 +368,17 @@ def smarthost(harness: Harness) -> Iterator[Smarthost]:
 
 
 @pytest.mark.parametrize("name", ROUTES)
-def test_postfix_uses_the_relay_as_its_smarthost(harness: Harness, smarthost: Smarthost, name: str) -> None:
-    """What Postfix was given to send is in the inbox, and Postfix says that it was sent."""
+def test_postfix_relays_through_mtaq_as_its_smarthost(harness: Harness, smarthost: Smarthost, name: str) -> None:
     route, subject = harness.route(name), f"postfix {uuid.uuid4().hex}"
     with smtplib.SMTP("127.0.0.1", smarthost.port, timeout=MAX_WAIT_S) as session:
         session.sendmail(USER, [route.recipient], content(route, subject))
-    connection = harness.arrived(route, subject)
+    connection = harness.wait_for_connection_details(route, subject)
     assert connection["secure"] is (route.tls != "none")
     assert connection["helo"] == "postfix.test"
-    begin = f"to=<{route.recipient}>, relay={route.ip}[{route.ip}]:{route.port}"
+    log_prefix = f"to=<{route.recipient}>, relay={route.ip}[{route.ip}]:{route.port}"
 
-    def noted() -> list[str]:
+    def sent_log_lines() -> list[str]:
         lines = smarthost.log.read_text().splitlines()
-        return [line for line in lines if begin in line and "status=sent (250" in line]
+        return [line for line in lines if log_prefix in line and "status=sent (250" in line]
 
-    wait_until(noted, "Postfix to note that it was sent")
+    wait_until(sent_log_lines, "Postfix to log the delivery")

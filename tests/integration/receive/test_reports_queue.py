@@ -1,4 +1,4 @@
-"""Reports to local addresses in a running relay: each kind is read, and goes to the queue for reports."""
+"""Reports sent to local addresses (DSN, MDN, ARF, DMARC, TLS-RPT) are parsed and published to the reports queue."""
 
 from __future__ import annotations
 
@@ -40,8 +40,12 @@ SCHEMAS = {
     for name in ("inbox", "report", "outbox")
 }
 MDN = part("message/disposition-notification", "Disposition: manual-action/MDN-sent-manually; displayed\r\n")
-BOMB = mixed(part("text/plain", "x"), attachment("application/gzip", gzip.compress(b"<feedback>" + bytes(60_000_000))))
-LAUGHS = attachment("text/xml", AGGREGATE.replace(b"<feedback>", b'<!DOCTYPE f [<!ENTITY a "b">]><feedback>'))
+GZIP_BOMB = mixed(
+    part("text/plain", "x"), attachment("application/gzip", gzip.compress(b"<feedback>" + bytes(60_000_000)))
+)
+XML_WITH_ENTITIES = attachment(
+    "text/xml", AGGREGATE.replace(b"<feedback>", b'<!DOCTYPE f [<!ENTITY a "b">]><feedback>')
+)
 PLAIN = b"Subject: hello\r\n\r\nhello\r\n"
 
 REPORTS = {
@@ -53,8 +57,8 @@ REPORTS = {
 }
 
 
-class Office:
-    """An instance to which ``*@reports.example`` is local, with the guide's queues."""
+class ReportReceiver:
+    """A relay with the local addresses ``*@reports.example`` and the queues from the guide."""
 
     def __init__(self, directory: Path, address: str = "", **options: str) -> None:
         names = example("inbound-checks.md", "rabbitmq-reports", {})
@@ -71,24 +75,23 @@ class Office:
         try:
             self.relay.wait_ready()
             self.relay.local("add", "*@reports.example")
-            wait_until(lambda: self.answer("a@reports.example") == "250", "the pattern to be known")
+            wait_until(lambda: self.rcpt_code("a@reports.example") == "250", "the pattern to be known")
         except BaseException:
             self.close()
             raise
 
     def close(self) -> None:
-        """Stop it."""
         self.relay.cleanup()
 
-    def answer(self, recipient: str) -> str:
-        """Return how a recipient is answered."""
+    def rcpt_code(self, recipient: str) -> str:
+        """Return the reply code to RCPT."""
         with RawSmtpClient(self.relay.mx) as client:
             client.say("EHLO client.test")
             client.say("MAIL FROM:<eve@example.net>")
             return client.say(f"RCPT TO:<{recipient}>")[:3]
 
     def send(self, content: bytes, envelope: str, *recipients: str) -> None:
-        """Send a message to the exchanger; it is always accepted."""
+        """Send a message to the MX port and expect 250."""
         with RawSmtpClient(self.relay.mx) as client:
             client.say("EHLO client.test")
             client.say(f"MAIL FROM:<{envelope}>")
@@ -97,7 +100,7 @@ class Office:
             assert client.data(content).startswith("250")
 
     def next(self, queue: str) -> dict[str, Any]:
-        """Take the next message out of a queue; its JSON is valid, and usable in the outbox."""
+        """Consume the next message from *queue*, and validate it against its own schema and the outbox schema."""
         message = next(messages(self.relay.address, self.names[queue]))
         for kind in ("report" if queue == "reports" else "inbox", "outbox"):
             assert [error.message for error in SCHEMAS[kind].iter_errors(message)] == []
@@ -105,106 +108,101 @@ class Office:
 
 
 @pytest.fixture(scope="module")
-def office(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Office]:
-    """One instance on the embedded queue for most tests."""
-    office = Office(tmp_path_factory.mktemp("office"))
-    yield office
-    office.close()
+def receiver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReportReceiver]:
+    """A relay on the embedded queue."""
+    receiver = ReportReceiver(tmp_path_factory.mktemp("office"))
+    yield receiver
+    receiver.close()
 
 
 @pytest.mark.parametrize("kind", REPORTS)
-def test_each_kind_arrives_read(office: Office, kind: str) -> None:
-    """It is in the queue for reports, with what it says, and otherwise like all received mail."""
-    office.send(REPORTS[kind], "reporter@example.net", "a@reports.example")
-    message = office.next("reports")
+def test_each_report_type_is_parsed_and_published_to_reports_queue(receiver: ReportReceiver, kind: str) -> None:
+    receiver.send(REPORTS[kind], "reporter@example.net", "a@reports.example")
+    message = receiver.next("reports")
     assert message["report"]["type"] == kind
     assert "truncated" not in message["report"]
     assert message["recipient"] == "a@reports.example"
     assert message["mime"].startswith("Return-Path: <reporter@example.net>\r\nReceived: ")
     assert message["mime"].encode().endswith(REPORTS[kind])
-    told = office.relay.events(REPORT_RECOGNIZED.name)[-1]
-    assert (told["report"], told["message_id"]) == (kind, message["message-id"].rpartition(".")[0])
+    event = receiver.relay.events(REPORT_RECOGNIZED.name)[-1]
+    assert (event["report"], event["message_id"]) == (kind, message["message-id"].rpartition(".")[0])
 
 
-def test_a_notice_to_an_address_made_for_one_recipient(office: Office) -> None:
-    """A bounce in words is read too, and the address that it came to says whom it is about."""
-    office.send(QMAIL, "", "bounces+gone=remote.example@reports.example")
-    report = office.next("reports")["report"]
+def test_plain_text_bounce_to_verp_address_identifies_failed_recipient(receiver: ReportReceiver) -> None:
+    receiver.send(QMAIL, "", "bounces+gone=remote.example@reports.example")
+    report = receiver.next("reports")["report"]
     assert report["recognised-by"] == "flufl.bounce"
     assert report["recipients"] == [{"final-recipient": "gone@remote.example", "action": "failed"}]
     assert report["verp"] == "gone@remote.example"
 
 
-@pytest.mark.parametrize("content", [BOMB, LAUGHS, aggregate_mail(AGGREGATE[:-9]), PLAIN],
+@pytest.mark.parametrize("content", [GZIP_BOMB, XML_WITH_ENTITIES, aggregate_mail(AGGREGATE[:-9]), PLAIN],
                          ids=["bomb", "entities", "broken", "plain"])  # fmt: skip
-def test_what_is_no_report_is_local_mail(office: Office, content: bytes) -> None:
-    """Bombs and broken reports are accepted, and go where other local mail goes."""
-    office.send(content, "reporter@example.net", "a@reports.example")
-    message = office.next("local")
+def test_malicious_malformed_and_ordinary_mail_goes_to_local_queue_unparsed(
+    receiver: ReportReceiver, content: bytes
+) -> None:
+    receiver.send(content, "reporter@example.net", "a@reports.example")
+    message = receiver.next("local")
     assert "report" not in message
     assert message["mime"].encode().endswith(content)
 
 
-async def test_only_the_local_recipients_copies_are_reports(office: Office) -> None:
-    """A transaction is split: whoever is not local gets the mail on its way, with nothing read from it."""
-    broker = EmbeddedBroker(Path(office.relay.address.removeprefix("embedded://")), max_size_bytes=1 << 24)
+async def test_report_is_parsed_only_for_local_recipients_of_a_transaction(receiver: ReportReceiver) -> None:
+    broker = EmbeddedBroker(Path(receiver.relay.address.removeprefix("embedded://")), max_size_bytes=1 << 24)
     await broker.start()
     inbox = Inbox(ack=True)
     for name in ("reports", "inbox"):
-        broker.consume(office.names[name], prefetch=10, on_message=inbox)
-    await asyncio.to_thread(send_as_user, office, dsn_mail(), ["a@reports.example", "b@elsewhere.example"])
-    taken = {message.queue: message for message in await inbox.wait(2)}
+        broker.consume(receiver.names[name], prefetch=10, on_message=inbox)
+    await asyncio.to_thread(send_as_user, receiver, dsn_mail(), ["a@reports.example", "b@elsewhere.example"])
+    by_queue = {message.queue: message for message in await inbox.wait(2)}
     await broker.close()
-    report, other = taken[office.names["reports"]], taken[office.names["inbox"]]
+    report, other = by_queue[receiver.names["reports"]], by_queue[receiver.names["inbox"]]
     assert (report.type, other.type) == (REPORT_TYPE, INBOX_TYPE)
     assert orjson.loads(report.body)["report"]["type"] == "dsn"
     assert "report" not in orjson.loads(other.body)
     assert orjson.loads(other.body)["recipient"] == "b@elsewhere.example"
 
 
-def send_as_user(office: Office, content: bytes, recipients: list[str]) -> None:
-    with smtplib.SMTP("127.0.0.1", office.relay.submission, timeout=MAX_WAIT_S) as client:
-        client.starttls(context=office.relay.trust)
+def send_as_user(receiver: ReportReceiver, content: bytes, recipients: list[str]) -> None:
+    with smtplib.SMTP("127.0.0.1", receiver.relay.submission, timeout=MAX_WAIT_S) as client:
+        client.starttls(context=receiver.relay.trust)
         client.login(USER, PASSWORD)
         client.sendmail(USER, recipients, content)
 
 
-def test_without_a_queue_for_reports(tmp_path: Path) -> None:
-    """They go where local mail goes, here the inbox, and are read all the same."""
-    office = Office(tmp_path, rabbitmq_reports="", rabbitmq_local="")
+def test_parsed_report_goes_to_inbox_when_no_reports_queue_is_configured(tmp_path: Path) -> None:
+    receiver = ReportReceiver(tmp_path, rabbitmq_reports="", rabbitmq_local="")
     try:
-        office.send(dsn_mail(), "", "a@reports.example")
-        assert office.next("inbox")["report"]["recipients"][0]["status"] == "5.1.1"
+        receiver.send(dsn_mail(), "", "a@reports.example")
+        assert receiver.next("inbox")["report"]["recipients"][0]["status"] == "5.1.1"
     finally:
-        office.close()
+        receiver.close()
 
 
 @pytest.mark.rabbitmq
-async def test_on_rabbitmq(rabbitmq: RabbitNode, tmp_path: Path) -> None:
-    """The queue is declared like the others, and the message has its own type."""
-    office = await asyncio.to_thread(Office, tmp_path, rabbitmq.address)
+async def test_report_is_published_to_rabbitmq_with_report_amqp_type(rabbitmq: RabbitNode, tmp_path: Path) -> None:
+    receiver = await asyncio.to_thread(ReportReceiver, tmp_path, rabbitmq.address)
     broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     try:
-        await asyncio.to_thread(office.send, aggregate_mail(), "reporter@example.net", "a@reports.example")
+        await asyncio.to_thread(receiver.send, aggregate_mail(), "reporter@example.net", "a@reports.example")
         await broker.start()
         inbox = Inbox(ack=True)
-        broker.consume(office.names["reports"], prefetch=1, on_message=inbox)
+        broker.consume(receiver.names["reports"], prefetch=1, on_message=inbox)
         (message,) = await inbox.wait(1)
         assert message.type == REPORT_TYPE
         assert orjson.loads(message.body)["report"]["feedback"]["policy_published"]["domain"] == "local.example"
     finally:
         await broker.close()
-        office.close()
+        receiver.close()
 
 
-async def test_the_guides_consumer(tmp_path: Path) -> None:
-    """The script of docs/guide/inbound-checks.md says what the reports in the queue say."""
+async def test_documented_report_consumer_prints_parsed_reports(tmp_path: Path) -> None:
     [script] = blocks(section("inbound-checks.md", "Incoming bounces and reports"), "python")
     broker = EmbeddedBroker(tmp_path / "queues", max_size_bytes=1 << 20)
     await broker.start()
     await broker.declare([QueueSpec(name="reports")])
     for kind in ("dsn", "arf", "dmarc", "mdn", "tlsrpt"):
-        await broker.publish("reports", QueueMessage(body=in_the_queue(kind), type=REPORT_TYPE), timeout_s=MAX_WAIT_S)
+        await broker.publish("reports", QueueMessage(body=report_json(kind), type=REPORT_TYPE), timeout_s=MAX_WAIT_S)
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", script, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
         env=os.environ | {"MTAQ_RABBITMQ_ADDRESS": f"embedded://{tmp_path / 'queues'}"},
@@ -219,7 +217,7 @@ async def test_the_guides_consumer(tmp_path: Path) -> None:
     assert (process.returncode, errors) == (0, b"")
 
 
-def in_the_queue(kind: str) -> bytes:
+def report_json(kind: str) -> bytes:
     report = parse_report(REPORTS[kind], envelope="")
     assert report is not None
     return orjson.dumps({"recipient": "a@reports.example", "mime": "", "report": report.to_json()})

@@ -1,8 +1,8 @@
-"""What attackers try, each trick by its name, on a running instance.
+"""Malicious and malformed SMTP input against a running server.
 
-Whatever is tried gets the right code, nothing of it leaks or ends a process, and the next honest message is taken.
-See also smtpauth/test_backends.py (LDAP injection), test_proxy_protocol.py (malformed PROXY headers) and
-test_abusive_clients.py (clients that disconnect or stall).
+Each attempt gets the correct reply code, leaks nothing and crashes no worker, and the next normal message is accepted.
+LDAP injection is covered by ``smtpauth/test_backends.py``, PROXY headers by ``test_proxy_protocol.py``, and aborted or
+stalled connections by ``test_abusive_clients.py``.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ PROBE = "double-bounce@relay.example"
 PROXY = "127.0.0.8"
 MARKER = "marker@example.net"
 
-#: Ends lines, steers terminals, and looks like a line of the log.
+#: Line breaks, a terminal escape sequence and a forged log record.
 INJECTION = '\r\n\x1b[31m{"event":"bug"}\x85\u2028INJECTED'
 
 HOOK = r"""#!/usr/bin/env python3
@@ -55,20 +55,20 @@ if who == "message-tags" and sys.argv[1] == "message":
 """
 
 
-class Site(Relay):
-    """A reception of two processes, a port for each way of being generous.
+class SmtpServer(Relay):
+    """An SMTP server with a port for each feature under test.
 
     Attributes:
-        trusted: Port that believes x-mq fields of one address and of who logged in.
-        login: Port with logins.
-        hooked: Port with a hook.
-        secure: Port with TLS from the first byte.
-        pids: Its workers.
+        trusted: A port that applies x-mq headers only for one IP and for authenticated clients.
+        login: A port with SMTP AUTH.
+        hooked: A port with a hook.
+        secure: An implicit TLS port.
+        pids: The workers' PIDs.
     """
 
     def __init__(self, directory: Path, **options: object) -> None:
-        both, hook = directory / "both.pem", directory / "hook"
-        trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(str(both))
+        pem, hook = directory / "both.pem", directory / "hook"
+        trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(str(pem))
         hook.write_text(HOOK, encoding="utf-8")
         hook.chmod(0o755)
         self.address = f"embedded://{directory / 'queue'}"
@@ -77,7 +77,7 @@ class Site(Relay):
         self.pids: list[int] = []
         self.options |= {
             "smtp-port": f"{self.port},{self.trusted},{self.login},{self.hooked}", "smtp-secure-port": self.secure,
-            "smtp-certificate": both, "smtp-key": both, "smtp-proxy": f"{PROXY}/32", "smtp-probe-senders": PROBE,
+            "smtp-certificate": pem, "smtp-key": pem, "smtp-proxy": f"{PROXY}/32", "smtp-probe-senders": PROBE,
             f"smtp-extract@{self.trusted}": "trusted", f"smtp-extract-range@{self.trusted}": "127.0.0.9",
             f"smtp-auth@{self.login}": "hardcoded://ada:secret", f"smtp-relay@{self.login}": "range",
             f"smtp-hook@{self.hooked}": f"exec://{hook}", "smtp-hook-timeout": 30,
@@ -85,22 +85,22 @@ class Site(Relay):
         } | {key.replace("_", "-"): value for key, value in options.items()}  # fmt: skip
 
     def start(self) -> None:
-        """Start, and wait until it takes mail."""
+        """Start the server and wait until it is ready."""
         super().start()
         self.wait_ready()
         self.pids = sorted(self.worker_pids("receive"))
 
     def session(self, port: int | None = None, **arguments: Any) -> RawSmtpClient:
-        """Connect, and say EHLO."""
+        """Connect and send EHLO."""
         wire = RawSmtpClient(port or self.port, **arguments)
         assert wire.greeting.startswith("220"), wire.greeting
         assert wire.say("EHLO client.test").startswith("250")
         return wire
 
-    def taken(self) -> list[dict[str, Any]]:
-        """Send an honest message, and return what stands in the inbox before it."""
+    def drain_inbox(self) -> list[dict[str, Any]]:
+        """Send a marker message, and return the messages that precede it in the inbox."""
         with self.session() as wire:
-            assert sent(wire, CONTENT, recipient=MARKER).startswith("250-2.6.0 accepted")
+            assert send(wire, CONTENT, recipient=MARKER).startswith("250-2.6.0 accepted")
         found: list[dict[str, Any]] = []
         with connect(self.address) as queues:
             for message in queues.consume("inbox"):
@@ -108,11 +108,11 @@ class Site(Relay):
                 if message["recipient"] == MARKER:
                     return found
                 found.append(dict(message))
-        raise AssertionError("the honest message was not stored")
+        raise AssertionError("the marker message was not stored")
 
-    def assert_unharmed(self) -> None:
-        """No process ended, nothing was logged as a fault, every line is what it should be, honest mail is taken."""
-        self.taken()
+    def assert_healthy(self) -> None:
+        """Check that no worker died, that the log is well-formed and free of errors, and that mail is accepted."""
+        self.drain_inbox()
         assert sorted(self.worker_pids("receive")) == self.pids
         lines = self.log.read_bytes().removesuffix(b"\n").split(b"\n")
         for line in lines:
@@ -120,41 +120,39 @@ class Site(Relay):
             assert json.loads(line)["event"] not in ("bug", "library", "worker.died")
 
 
-def sent(
+def send(
     wire: RawSmtpClient, content: bytes, *, sender: str = "ada@example.org", recipient: str = "grace@example.com"
 ) -> str:
-    """Send a message and return the final reply, or the first refusal."""
+    """Send a message and return the final reply, or the first rejection."""
     for command in (f"MAIL FROM:<{sender}>", f"RCPT TO:<{recipient}>"):
-        answer = wire.say(command)
-        if not answer.startswith("250"):
-            return answer
+        reply = wire.say(command)
+        if not reply.startswith("250"):
+            return reply
     return wire.data(content)
 
 
 def b64(text: str | bytes) -> str:
-    """Return *text* as SASL sends it."""
     return base64.b64encode(text.encode() if isinstance(text, str) else text).decode()
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    """The instance that all tricks are tried on."""
-    site = Site(tmp_path_factory.mktemp("site"))
+def shared_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmtpServer]:
+    server = SmtpServer(tmp_path_factory.mktemp("site"))
     try:
-        site.start()
-        yield site
+        server.start()
+        yield server
     finally:
-        site.cleanup()
+        server.cleanup()
 
 
 @pytest.fixture
-def site(running: Site) -> Iterator[Site]:
-    """The same, looked at after each trick."""
-    yield running
-    running.assert_unharmed()
+def server(shared_server: SmtpServer) -> Iterator[SmtpServer]:
+    """The shared server, checked for damage after each test."""
+    yield shared_server
+    shared_server.assert_healthy()
 
 
-# Who somebody is.
+# Forged client identity.
 
 V1 = f"PROXY TCP4 {FORGED} 127.0.0.1 4711 25\r\n".encode()
 V2 = b"\r\n\r\n\0\r\nQUIT\n\x21\x11" + struct.pack("!H4s4sHH", 12, socket.inet_aton(FORGED), bytes(4), 4711, 25)
@@ -162,58 +160,57 @@ V2 = b"\r\n\r\n\0\r\nQUIT\n\x21\x11" + struct.pack("!H4s4sHH", 12, socket.inet_a
 
 @pytest.mark.parametrize("header", [V1, V2], ids=["v1", "v2"])
 @pytest.mark.parametrize("is_first", [True, False])
-def test_forged_proxy_header_from_an_untrusted_peer(site: Site, header: bytes, is_first: bool) -> None:
-    """It is bad SMTP, before the greeting and after it, and the client stays who it is."""
-    with RawSmtpClient(site.port, begin=header if is_first else b"") as wire:
-        if wire.greeting.startswith("554 5.5.1"):  # seen before the greeting was said
+def test_forged_proxy_header_from_untrusted_client_does_not_change_its_ip(
+    server: SmtpServer, header: bytes, is_first: bool
+) -> None:
+    with RawSmtpClient(server.port, begin=header if is_first else b"") as wire:
+        if wire.greeting.startswith("554 5.5.1"):  # the header arrived before the greeting
             assert wire.reply() == ""
             return
         wire.send(b"" if is_first else header)
         wire.send(b"\r\nEHLO client.test\r\n")
-        answers = []
-        while not (answer := wire.reply()).startswith("250"):
-            answers.append(answer)
-        assert {answer[:9] for answer in answers} <= {"500 5.5.1", "500 5.5.2", "554 5.5.1"}
-        if answers[0].startswith("554"):
+        replies = []
+        while not (reply := wire.reply()).startswith("250"):
+            replies.append(reply)
+        assert {reply[:9] for reply in replies} <= {"500 5.5.1", "500 5.5.2", "554 5.5.1"}
+        if replies[0].startswith("554"):
             return
-        assert sent(wire, CONTENT).startswith("250")
-    [message] = site.taken()
+        assert send(wire, CONTENT).startswith("250")
+    [message] = server.drain_inbox()
     assert message["connection"]["remote-ip"] == "127.0.0.1"
     assert "proxy" not in message["connection"]
-    assert FORGED not in site.log.read_text()
+    assert FORGED not in server.log.read_text()
 
 
 @pytest.mark.parametrize("header", [V1, V2], ids=["v1", "v2"])
-def test_forged_proxy_header_before_tls(site: Site, header: bytes) -> None:
-    """On the secure port it is no handshake, and ends the connection."""
-    with socket.create_connection(("127.0.0.1", site.secure), 30) as client, contextlib.suppress(ConnectionError):
+def test_forged_proxy_header_on_implicit_tls_port_closes_connection(server: SmtpServer, header: bytes) -> None:
+    with socket.create_connection(("127.0.0.1", server.secure), 30) as client, contextlib.suppress(ConnectionError):
         client.sendall(header + b"EHLO client.test\r\n")
-        heard = b"".join(iter(lambda: client.recv(4096), b""))
-        assert heard[:1] in (b"", b"\x15")  # nothing, or a TLS alert
-    assert FORGED not in site.log.read_text()
+        received = b"".join(iter(lambda: client.recv(4096), b""))
+        assert received[:1] in (b"", b"\x15")  # nothing, or a TLS alert
+    assert FORGED not in server.log.read_text()
 
 
-@pytest.mark.parametrize("verb", ["XCLIENT", "XFORWARD"])
-def test_xclient(site: Site, verb: str) -> None:
-    """Nobody becomes somebody else by saying so."""
-    with site.session() as wire:
-        assert wire.say(f"{verb} ADDR={FORGED} NAME=trusted.test LOGIN=ada").startswith("500 5.5.1")
-        assert sent(wire, CONTENT).startswith("250")
-    [message] = site.taken()
+@pytest.mark.parametrize("command_name", ["XCLIENT", "XFORWARD"])
+def test_xclient_and_xforward_commands_are_rejected(server: SmtpServer, command_name: str) -> None:
+    with server.session() as wire:
+        assert wire.say(f"{command_name} ADDR={FORGED} NAME=trusted.test LOGIN=ada").startswith("500 5.5.1")
+        assert send(wire, CONTENT).startswith("250")
+    [message] = server.drain_inbox()
     assert message["connection"]["remote-ip"] == "127.0.0.1"
     assert "user" not in message["connection"]
 
 
-@pytest.mark.parametrize("verb", ["GET", "POST", "HEAD", "PUT", "OPTIONS", "CONNECT"])
-def test_http_to_the_smtp_port(site: Site, verb: str) -> None:
-    """A browser that was lured here sends no mail: the session ends with its first line."""
-    with RawSmtpClient(site.port) as wire:
-        wire.send(f"{verb} / HTTP/1.1\r\nHost: relay.test\r\n\r\n".encode())
+@pytest.mark.parametrize("command_name", ["GET", "POST", "HEAD", "PUT", "OPTIONS", "CONNECT"])
+def test_http_request_to_smtp_port_closes_connection(server: SmtpServer, command_name: str) -> None:
+    """This prevents cross-protocol attacks from a browser."""
+    with RawSmtpClient(server.port) as wire:
+        wire.send(f"{command_name} / HTTP/1.1\r\nHost: relay.test\r\n\r\n".encode())
         wire.send(b"EHLO client.test\r\nMAIL FROM:<a@example.org>\r\nRCPT TO:<b@example.com>\r\nDATA\r\n\r\n.\r\n")
         with contextlib.suppress(ConnectionError):
             assert wire.reply().startswith("502 5.7.0")
             assert wire.reply() == ""
-    assert site.taken() == []
+    assert server.drain_inbox() == []
 
 
 # Angle brackets.
@@ -245,25 +242,23 @@ def test_http_to_the_smtp_port(site: Site, verb: str) -> None:
         ("RCPT TO:<|/bin/sh>", "501 5.1.3"),
     ],
 )
-def test_angle_brackets(site: Site, command: str, code: str) -> None:
-    """A path is what stands in one pair of brackets, and nothing else is guessed to be one."""
-    with site.session() as wire:
+def test_malformed_angle_brackets_in_mail_and_rcpt_are_rejected(server: SmtpServer, command: str, code: str) -> None:
+    with server.session() as wire:
         if command.startswith("RCPT"):
             assert wire.say("MAIL FROM:<ada@example.org>").startswith("250")
         assert wire.say(command).startswith(code)
-    assert site.taken() == []
+    assert server.drain_inbox() == []
 
 
 @pytest.mark.parametrize(
     ("value", "envelope"),
     [("eve@example.org", "eve@example.org"), ("<eve@example.org>", "eve@example.org"), ("<>", ""), ("", "")],
 )
-def test_null_reverse_path_with_x_mq_envelope(site: Site, value: str, envelope: str) -> None:
-    """The field wins over the null reverse-path, as it wins over any, and can be the null one itself."""
-    with site.session() as wire:
-        answer = sent(wire, f"x-mq-envelope: {value}\r\n".encode() + CONTENT, sender="")
-        assert answer.startswith("250-2.6.0 accepted")
-    [message] = site.taken()
+def test_x_mq_envelope_header_overrides_null_sender(server: SmtpServer, value: str, envelope: str) -> None:
+    with server.session() as wire:
+        reply = send(wire, f"x-mq-envelope: {value}\r\n".encode() + CONTENT, sender="")
+        assert reply.startswith("250-2.6.0 accepted")
+    [message] = server.drain_inbox()
     assert message["envelope"] == envelope
     assert "x-mq-" not in message["mime"].lower()
 
@@ -271,18 +266,17 @@ def test_null_reverse_path_with_x_mq_envelope(site: Site, value: str, envelope: 
 @pytest.mark.parametrize(
     "value", ["<<>>", "<<eve@example.org>>", "<eve@example.org", "eve", "a@b@c", "eve@example.org\r\n <x@y.example>"]
 )
-def test_angle_brackets_in_x_mq_envelope(site: Site, value: str) -> None:
-    """What is no reverse-path refuses the message, and the reply names the field and not the value."""
-    with site.session() as wire:
-        answer = sent(wire, f"x-mq-envelope: {value}\r\n".encode() + CONTENT)
-        assert answer.startswith("550 5.6.0 x-mq-envelope: ")
-        assert value not in answer
-    assert site.taken() == []
+def test_invalid_x_mq_envelope_header_is_rejected_without_echoing_its_value(server: SmtpServer, value: str) -> None:
+    with server.session() as wire:
+        reply = send(wire, f"x-mq-envelope: {value}\r\n".encode() + CONTENT)
+        assert reply.startswith("550 5.6.0 x-mq-envelope: ")
+        assert value not in reply
+    assert server.drain_inbox() == []
 
 
-def test_probe_that_goes_on_to_data(site: Site) -> None:
-    """Who only asks whether addresses exist is answered, and can send nothing; the null one is nobody's probe."""
-    with site.session() as wire:
+def test_probe_sender_cannot_send_content_with_data_or_bdat(server: SmtpServer) -> None:
+    """The null sender is not treated as a probe."""
+    with server.session() as wire:
         assert wire.say(f"MAIL FROM:<{PROBE.upper()}>").startswith("250")
         assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
         assert wire.say("DATA").startswith("554 5.7.1")
@@ -291,59 +285,54 @@ def test_probe_that_goes_on_to_data(site: Site) -> None:
         assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
         assert wire.bdat(CONTENT).startswith("554 5.7.1")
         wire.say("RSET")
-        assert sent(wire, CONTENT, sender="").startswith("250")
-    assert [message["envelope"] for message in site.taken()] == [""]
+        assert send(wire, CONTENT, sender="").startswith("250")
+    assert [message["envelope"] for message in server.drain_inbox()] == [""]
 
 
 # Header fields.
 
 
-def test_ten_thousand_header_fields(site: Site) -> None:
-    """They are taken byte for byte; of what is read of them there is a bound."""
+def test_ten_thousand_headers_are_preserved_but_only_first_thousand_are_extracted(server: SmtpServer) -> None:
     fields = b"".join(b"X-Field-%d: %d\r\n" % (number, number) for number in range(10_000))
-    with site.session() as wire:
-        assert sent(wire, fields + CONTENT).startswith("250")
-    [message] = site.taken()
+    with server.session() as wire:
+        assert send(wire, fields + CONTENT).startswith("250")
+    [message] = server.drain_inbox()
     assert message["mime"].endswith((fields + CONTENT).decode())
     assert len(message["extracted"]["headers"]) <= 1000
 
 
-def test_ten_thousand_x_mq_fields(site: Site) -> None:
-    """So many orders are refused, wherever they stand."""
+def test_message_with_ten_thousand_x_mq_headers_is_rejected(server: SmtpServer) -> None:
     fields = b"".join(b"x-mq-a%d: %d\r\n" % (number, number) for number in range(10_000))
-    with site.session() as wire:
-        assert sent(wire, fields + CONTENT).startswith("550 5.6.0 x-mq-a100: ")
-    assert site.taken() == []
+    with server.session() as wire:
+        assert send(wire, fields + CONTENT).startswith("550 5.6.0 x-mq-a100: ")
+    assert server.drain_inbox() == []
 
 
-def test_ten_thousand_received_fields(site: Site) -> None:
-    """That is a loop."""
-    with site.session() as wire:
-        assert sent(wire, b"Received: from a by b\r\n" * 10_000 + CONTENT).startswith("554 5.4.6")
-    assert site.taken() == []
+def test_message_with_ten_thousand_received_headers_is_rejected_as_loop(server: SmtpServer) -> None:
+    with server.session() as wire:
+        assert send(wire, b"Received: from a by b\r\n" * 10_000 + CONTENT).startswith("554 5.4.6")
+    assert server.drain_inbox() == []
 
 
 @pytest.mark.parametrize("name", ["Subject", "To", "X-Field", "Content-Type"])
-def test_one_megabyte_header_field(site: Site, name: str) -> None:
-    """Folded it is taken byte for byte; on one line it is longer than a line may be; as an order it is refused."""
+def test_one_megabyte_header_is_accepted_only_if_folded_and_not_x_mq(server: SmtpServer, name: str) -> None:
     folded = f"{name}: start".encode() + b"\r\n aaaa@example.com," * 50_000 + b"\r\n"
-    with site.session() as wire:
-        assert sent(wire, folded + CONTENT).startswith("250")
-        assert sent(wire, f"{name}: ".encode() + b"a" * 2**20 + b"\r\n" + CONTENT).startswith("550 5.6.0")
-        assert sent(wire, b"x-mq-" + folded + CONTENT).startswith("550 5.6.0 x-mq-")
-    [message] = site.taken()
+    with server.session() as wire:
+        assert send(wire, folded + CONTENT).startswith("250")
+        assert send(wire, f"{name}: ".encode() + b"a" * 2**20 + b"\r\n" + CONTENT).startswith("550 5.6.0")
+        assert send(wire, b"x-mq-" + folded + CONTENT).startswith("550 5.6.0 x-mq-")
+    [message] = server.drain_inbox()
     assert message["mime"].endswith((folded + CONTENT).decode())
 
 
 RESERVED = ("mime", "mime-base64", "key", "recipient", "message-id", "connection", "size", "checks", "results", "dkim")
 
 
-def test_x_mq_fields_of_reserved_names(site: Site) -> None:
-    """``x-mq-mime``, ``x-mq-recipient`` and their like leave the content and change nothing."""
+def test_x_mq_headers_with_reserved_names_are_stripped_and_ignored(server: SmtpServer) -> None:
     fields = "".join(f"x-mq-{name}: forged\r\n" for name in RESERVED).encode()
-    with site.session() as wire:
-        assert sent(wire, fields + CONTENT).startswith("250")
-    [message] = site.taken()
+    with server.session() as wire:
+        assert send(wire, fields + CONTENT).startswith("250")
+    [message] = server.drain_inbox()
     assert message["mime"].startswith("Received: ")
     assert message["mime"].endswith(CONTENT.decode())
     assert (message["recipient"], message["size"]) == ("grace@example.com", len(fields + CONTENT))
@@ -362,18 +351,19 @@ def test_x_mq_fields_of_reserved_names(site: Site) -> None:
         ("x-mq-pool: =?utf-8?q?gold?=", "gold"),
     ],
 )
-def test_x_mq_field_in_disguise(site: Site, fields: str, pool: str) -> None:
-    """Case, folding, blanks and encoded-words hide no order; nothing of it stays in the content."""
-    with site.session() as wire:
-        assert sent(wire, fields.encode() + b"\r\n" + CONTENT).startswith("250")
-    [message] = site.taken()
+def test_x_mq_header_is_recognized_despite_case_folding_or_encoded_words(
+    server: SmtpServer, fields: str, pool: str
+) -> None:
+    with server.session() as wire:
+        assert send(wire, fields.encode() + b"\r\n" + CONTENT).startswith("250")
+    [message] = server.drain_inbox()
     assert message["pool"] == pool
     assert message["mime"].endswith("\r\n" + CONTENT.decode())
     assert "x-mq-" not in message["mime"].lower()
 
 
 @pytest.mark.parametrize(
-    ("fields", "why"),
+    ("fields", "reason"),
     [
         ("x-mq-pool: a\r\nX-MQ-Pool: b", "x-mq-pool: given more than once"),
         ("x-mq-pool: =?utf-8?q?a=0D=0Ab?=", "x-mq-pool: control characters"),
@@ -385,27 +375,25 @@ def test_x_mq_field_in_disguise(site: Site, fields: str, pool: str) -> None:
         ("x-mq-smarthost-password: secret", "x-mq-smarthost-password: "),
     ],
 )
-def test_x_mq_field_of_the_wrong_form(site: Site, fields: str, why: str) -> None:
-    """It refuses the message and is named; nothing of a value is in the reply."""
-    with site.session() as wire:
-        answer = sent(wire, fields.encode() + b"\r\n" + CONTENT)
-        assert answer.startswith(f"550 5.6.0 {why}")
-        assert "\x1b" not in answer
-    assert site.taken() == []
+def test_malformed_x_mq_header_rejects_message_with_reason(server: SmtpServer, fields: str, reason: str) -> None:
+    with server.session() as wire:
+        reply = send(wire, fields.encode() + b"\r\n" + CONTENT)
+        assert reply.startswith(f"550 5.6.0 {reason}")
+        assert "\x1b" not in reply
+    assert server.drain_inbox() == []
 
 
-def test_x_mq_fields_of_an_untrusted_client(site: Site) -> None:
-    """Under ``trusted`` a stranger's orders are taken out and ignored, even wrong ones; a known client's count."""
+def test_x_mq_headers_from_untrusted_client_are_stripped_and_ignored(server: SmtpServer) -> None:
     fields = b"x-mq-pool: gold\r\nx-mq-ip: nonsense\r\nx-mq-recipient: eve@example.com\r\n"
-    with site.session(site.trusted) as stranger:
-        assert sent(stranger, fields + CONTENT).startswith("250")
-    with site.session(site.trusted, source_ip="127.0.0.9") as friend:
-        assert sent(friend, fields + CONTENT).startswith("550 5.6.0 x-mq-ip")
-        assert sent(friend, b"x-mq-pool: gold\r\n" + CONTENT).startswith("250")
-    of_stranger, of_friend = site.taken()
-    assert "pool" not in of_stranger
-    assert of_friend["pool"] == "gold"
-    for message in (of_stranger, of_friend):
+    with server.session(server.trusted) as untrusted:
+        assert send(untrusted, fields + CONTENT).startswith("250")
+    with server.session(server.trusted, source_ip="127.0.0.9") as trusted:
+        assert send(trusted, fields + CONTENT).startswith("550 5.6.0 x-mq-ip")
+        assert send(trusted, b"x-mq-pool: gold\r\n" + CONTENT).startswith("250")
+    from_untrusted, from_trusted = server.drain_inbox()
+    assert "pool" not in from_untrusted
+    assert from_trusted["pool"] == "gold"
+    for message in (from_untrusted, from_trusted):
         assert "x-mq-" not in message["mime"].lower()
 
 
@@ -421,13 +409,14 @@ def test_x_mq_fields_of_an_untrusted_client(site: Site) -> None:
         (b"", None),
     ],
 )
-def test_header_that_ends_in_the_middle(site: Site, content: bytes, pool: str | None) -> None:
-    """Content that is over before its header section is has its orders obeyed and taken out like any other."""
-    with site.session() as wire:
+def test_x_mq_headers_are_applied_when_content_ends_inside_header_section(
+    server: SmtpServer, content: bytes, pool: str | None
+) -> None:
+    with server.session() as wire:
         assert wire.say("MAIL FROM:<ada@example.org>").startswith("250")
         assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
         assert wire.bdat(content).startswith("250-2.6.0 accepted")
-    [message] = site.taken()
+    [message] = server.drain_inbox()
     assert message.get("pool") == pool
     assert "x-mq-" not in message["mime"].lower()
     assert message["mime"].startswith("Received: ")
@@ -436,23 +425,21 @@ def test_header_that_ends_in_the_middle(site: Site, content: bytes, pool: str | 
 
 
 @pytest.mark.parametrize("end", [b"", b"\r\n", b"\r\n.", b"\r\n.\n", b"\n.\r\n"])
-def test_client_that_leaves_in_the_middle_of_the_header(site: Site, end: bytes) -> None:
-    """What was never finished is never mail."""
-    with site.session() as wire:
+def test_disconnect_during_data_publishes_no_message(server: SmtpServer, end: bytes) -> None:
+    with server.session() as wire:
         assert wire.say("MAIL FROM:<ada@example.org>").startswith("250")
         assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
         assert wire.say("DATA").startswith("354")
         wire.send(b"x-mq-pool: gold\r\nSubject: hel" + end)
-    assert site.taken() == []
+    assert server.drain_inbox() == []
 
 
 # Recipients.
 
 
-def test_a_thousand_recipients_with_dsn_parameters(site: Site) -> None:
-    """Each has its own parameters in its own JSON, the next one is for another transaction, the reply stays short."""
+def test_thousand_recipients_keep_their_dsn_parameters_and_next_one_gets_452(server: SmtpServer) -> None:
     orcpt = "rfc822;" + "+3D" * 100
-    with site.session() as wire:
+    with server.session() as wire:
         assert wire.say("MAIL FROM:<ada@example.org> RET=FULL ENVID=" + "e" * 100).startswith("250")
         commands = [
             f"RCPT TO:<r{number}@example.com> NOTIFY=SUCCESS,DELAY,FAILURE ORCPT={orcpt}{number}\r\n"
@@ -461,11 +448,11 @@ def test_a_thousand_recipients_with_dsn_parameters(site: Site) -> None:
         for start in range(0, 1001, 100):
             batch = commands[start : start + 100]
             wire.send("".join(batch).encode())
-            answers = [wire.reply()[:9] for _ in batch]
-            assert answers == (["250 2.1.5"] * 100 if start < 1000 else ["452 4.5.3"])
-        answer = wire.data(CONTENT)
-        assert re.fullmatch(r"250 2\.6\.0 test\.[0-9a-v]{26}\.1-1000 accepted", answer)
-    messages = site.taken()
+            replies = [wire.reply()[:9] for _ in batch]
+            assert replies == (["250 2.1.5"] * 100 if start < 1000 else ["452 4.5.3"])
+        reply = wire.data(CONTENT)
+        assert re.fullmatch(r"250 2\.6\.0 test\.[0-9a-v]{26}\.1-1000 accepted", reply)
+    messages = server.drain_inbox()
     assert sorted(message["recipient"] for message in messages) == sorted(f"r{n}@example.com" for n in range(1000))
     assert len({message["message-id"] for message in messages}) == 1000
     for message in messages:
@@ -480,31 +467,28 @@ def test_a_thousand_recipients_with_dsn_parameters(site: Site) -> None:
     ["NOTIFY=NEVER,SUCCESS", "NOTIFY=SUCCESS NOTIFY=DELAY", "ORCPT=rfc822;a+0Ab", "ORCPT=rfc822;a+00", "ORCPT=;a",
      "ORCPT=rfc822;" + "a" * 600, "NOTIFY="],
 )  # fmt: skip
-def test_dsn_parameters_of_the_wrong_form(site: Site, parameters: str) -> None:
-    """They refuse the recipient, line ends that are hidden in xtext included."""
-    with site.session() as wire:
+def test_malformed_dsn_parameters_reject_recipient(server: SmtpServer, parameters: str) -> None:
+    with server.session() as wire:
         assert wire.say("MAIL FROM:<ada@example.org>").startswith("250")
         assert wire.say(f"RCPT TO:<grace@example.com> {parameters}").startswith("501 5.5.4")
-    assert site.taken() == []
+    assert server.drain_inbox() == []
 
 
-# Logins.
+# SMTP AUTH.
 
 
-def test_auth_before_starttls(site: Site) -> None:
-    """In clear nobody is offered a login, and whoever tries one all the same is not asked for anything."""
-    with site.session(site.login) as wire:
+def test_auth_before_starttls_is_neither_offered_nor_accepted(server: SmtpServer) -> None:
+    with server.session(server.login) as wire:
         assert "AUTH" not in wire.say("EHLO client.test")
         for command in (f"AUTH PLAIN {b64(chr(0) + 'ada' + chr(0) + 'secret')}", "AUTH LOGIN", "AUTH SCRAM-SHA-256"):
             assert wire.say(command).startswith("538 5.7.11")
-        assert sent(wire, CONTENT).startswith("250")
-    [message] = site.taken()
+        assert send(wire, CONTENT).startswith("250")
+    [message] = server.drain_inbox()
     assert "user" not in message["connection"]
 
 
-def test_auth_pipelined_behind_starttls(site: Site) -> None:
-    """What was sent in clear behind STARTTLS is forgotten: nobody is logged in by somebody in the middle."""
-    with site.session(site.login) as wire:
+def test_auth_pipelined_after_starttls_in_plaintext_is_discarded(server: SmtpServer) -> None:
+    with server.session(server.login) as wire:
         wire.send(b"STARTTLS\r\nAUTH PLAIN " + b64("\0ada\0secret").encode() + b"\r\n")
         assert wire.reply().startswith("220")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -512,7 +496,7 @@ def test_auth_pipelined_behind_starttls(site: Site) -> None:
         with contextlib.suppress(ssl.SSLError, ConnectionError), context.wrap_socket(wire._sock) as secured:
             secured.sendall(b"NOOP\r\n")
             assert secured.recv(100).startswith(b"250")
-    assert [event for event in site.events("login.accepted") if event.get("user") == "ada"] == []
+    assert [event for event in server.events("login.accepted") if event.get("user") == "ada"] == []
 
 
 @pytest.mark.parametrize(
@@ -528,9 +512,8 @@ def test_auth_pipelined_behind_starttls(site: Site) -> None:
         (["AUTH SCRAM-SHA-256", b64("n,,n=ada\0,r=nonce")], ["334", "501 5.5.2"]),
     ],
 )
-def test_nul_in_auth(site: Site, lines: list[str], codes: list[str]) -> None:
-    """NUL separates and ends what programs read: no name and no password holds one."""
-    with site.session(site.login) as wire:
+def test_nul_bytes_in_auth_credentials_are_rejected(server: SmtpServer, lines: list[str], codes: list[str]) -> None:
+    with server.session(server.login) as wire:
         wire.start_tls()
         assert "AUTH PLAIN LOGIN" in wire.say("EHLO client.test")
         for line, code in zip(lines, codes, strict=True):
@@ -538,9 +521,8 @@ def test_nul_in_auth(site: Site, lines: list[str], codes: list[str]) -> None:
         assert wire.say(f"AUTH PLAIN {b64(chr(0) + 'ada' + chr(0) + 'secret')}").startswith("235 2.7.0")
 
 
-def test_oversized_auth_lines(site: Site) -> None:
-    """Too much is refused whether it ends or not, and the exchange is over."""
-    with site.session(site.login) as wire:
+def test_oversized_auth_lines_are_rejected_and_session_continues(server: SmtpServer) -> None:
+    with server.session(server.login) as wire:
         wire.start_tls()
         wire.say("EHLO client.test")
         assert wire.say("AUTH PLAIN " + "A" * 4000).startswith("500 5.5.2")
@@ -554,32 +536,30 @@ def test_oversized_auth_lines(site: Site) -> None:
         assert wire.say("NOOP").startswith("250")
 
 
-# Line ends and terminals in the log.
+# Reply and log injection.
 
 
-def test_hooks_that_answer_with_line_ends(site: Site) -> None:
-    """A hook's text is one harmless line of one reply, wherever it is asked; what is no answer refuses for now."""
-    with site.session(site.hooked) as wire:
+def test_hook_output_with_line_breaks_cannot_inject_smtp_replies(server: SmtpServer) -> None:
+    with server.session(server.hooked) as wire:
         for point in ("sender", "recipient", "message"):
-            assert sent(wire, CONTENT, sender=f"{point}-text@example.org").startswith("550 5.7.1 no 250 2.0.0 forged")
+            assert send(wire, CONTENT, sender=f"{point}-text@example.org").startswith("550 5.7.1 no 250 2.0.0 forged")
             assert wire.say("RSET").startswith("250 2.0.0 reset")
-            for trick in ("status", "garbage"):
-                assert sent(wire, CONTENT, sender=f"{point}-{trick}@example.org").startswith("451 4.7.1")
+            for variant in ("status", "garbage"):
+                assert send(wire, CONTENT, sender=f"{point}-{variant}@example.org").startswith("451 4.7.1")
                 assert wire.say("RSET").startswith("250 2.0.0 reset")
-    assert site.taken() == []
+    assert server.drain_inbox() == []
 
 
 @pytest.mark.parametrize("log_format", ["json", "console"])
-def test_log_injection(tmp_path: Path, log_format: str) -> None:
-    """Whatever clients, proxies and hooks say, a line of the log stays one line, and steers no terminal."""
-    site = Site(tmp_path, log_format=log_format, smtp_threads=1)
-    site.start()
+def test_clients_proxies_and_hooks_cannot_inject_log_lines_or_terminal_escapes(tmp_path: Path, log_format: str) -> None:
+    server = SmtpServer(tmp_path, log_format=log_format, smtp_threads=1)
+    server.start()
     try:
-        inject_into(site)
-        assert site.stop() == 0
+        inject_into(server)
+        assert server.stop() == 0
     finally:
-        site.cleanup()
-    text = site.log.read_text(encoding="utf-8")
+        server.cleanup()
+    text = server.log.read_text(encoding="utf-8")
     assert not re.search("[\x00-\x09\x0b-\x1f\x7f]", text)
     if log_format == "json":
         records = [json.loads(line) for line in text.removesuffix("\n").split("\n")]
@@ -594,14 +574,14 @@ def test_log_injection(tmp_path: Path, log_format: str) -> None:
     assert not {"bug", "library", "worker.died"} & set(events)
 
 
-def inject_into(site: Site) -> None:
-    """Say ``INJECTION`` wherever something is said."""
+def inject_into(server: SmtpServer) -> None:
+    """Send ``INJECTION`` through every kind of input that could reach the log."""
     line, name = INJECTION.strip().encode(), INJECTION.encode()
-    for verb in (b"EHLO ", b"HELO ", b"NOOP ", b"VRFY ", b"", b"MAIL FROM:", b"MAIL FROM:<", b"AUTH "):
-        with RawSmtpClient(site.port) as wire:
-            for said in (line, b"\x1b[31mred", b'{"event":"bug"}', b"a\nINJECTED", "\u202e\u2028\x85".encode()):
-                wire.say(verb + said + b">")
-    with site.session() as wire:
+    for command_name in (b"EHLO ", b"HELO ", b"NOOP ", b"VRFY ", b"", b"MAIL FROM:", b"MAIL FROM:<", b"AUTH "):
+        with RawSmtpClient(server.port) as wire:
+            for payload in (line, b"\x1b[31mred", b'{"event":"bug"}', b"a\nINJECTED", "\u202e\u2028\x85".encode()):
+                wire.say(command_name + payload + b">")
+    with server.session() as wire:
         for path in (
             '<"{\\"event\\":\\"bug\\"}"@example.org>', '<"\\\\\\" \\[31m"@example.org>',
             "<a\u202eb@example.org> SMTPUTF8", "<a\u2028b@example.org> SMTPUTF8", "<a\x85b@example.org> SMTPUTF8",
@@ -609,32 +589,35 @@ def inject_into(site: Site) -> None:
         ):  # fmt: skip
             for command in (f"MAIL FROM:{path}", f"RCPT TO:{path.removesuffix(' SMTPUTF8')}", "RSET"):
                 wire.say(command)
-    with site.session() as wire:
+    with server.session() as wire:
         for field in (
             "Subject: =?utf-8?b?" + b64(INJECTION) + "?=", "x-mq-\x1b[31m: a", "x-mq-tag: \u202e\\x1b",
             "x-mq-pool: =?utf-8?b?" + b64(INJECTION) + "?=", "X-\x1b[31m: \x1b[31m\u2028",
             'x-mq-envelope: "{\\"event\\":\\"bug\\"}\u202e"@example.org',
         ):  # fmt: skip
-            assert sent(wire, field.encode() + b"\r\n" + CONTENT)[:3] in ("250", "550")
-    with site.session(site.login) as wire:
+            assert send(wire, field.encode() + b"\r\n" + CONTENT)[:3] in ("250", "550")
+    with server.session(server.login) as wire:
         wire.start_tls()
         wire.say("EHLO client.test")
         for user in (INJECTION, "\x1b[31m", "a\u202eb", '"} {"event":"bug"'):
             assert wire.say(f"AUTH PLAIN {b64(chr(0) + user + chr(0) + user)}")[:3] in ("501", "535")
-    with site.session(site.hooked) as wire:
+    with server.session(server.hooked) as wire:
         for sender in ("sender-text", "recipient-text", "message-status", "message-garbage", "message-tags"):
-            sent(wire, CONTENT, sender=f"{sender}@example.org")
+            send(wire, CONTENT, sender=f"{sender}@example.org")
             wire.say("RSET")
     version = b"TLSv1.3"
-    told = b"\x21" + struct.pack("!H", len(version)) + version + b"\x22" + struct.pack("!H", len(name)) + name
-    tls = b"\x07" + bytes(4) + told
+    tlvs = b"\x21" + struct.pack("!H", len(version)) + version + b"\x22" + struct.pack("!H", len(name)) + name
+    tls = b"\x07" + bytes(4) + tlvs
     block = bytes((127, 0, 0, 10)) + bytes((127, 0, 0, 1)) + struct.pack("!HH", 1, 25)
     block += b"\x20" + struct.pack("!H", len(tls)) + tls
     v2 = b"\r\n\r\n\0\r\nQUIT\n\x21\x11" + struct.pack("!H", len(block)) + block
     for header in (b"PROXY TCP4 " + name, b"PROXY TCP4 " + line + b"\r\n"):
-        with contextlib.suppress(ConnectionResetError), RawSmtpClient(site.port, source_ip=PROXY, begin=header) as wire:
+        with (
+            contextlib.suppress(ConnectionResetError),
+            RawSmtpClient(server.port, source_ip=PROXY, begin=header) as wire,
+        ):
             assert wire.greeting == ""
     for header in (b"PROXY UNKNOWN " + line + b"\r\n", v2):
-        with site.session(source_ip=PROXY, begin=header) as wire:
-            assert sent(wire, CONTENT).startswith("250")
-    wait_until(lambda: site.log.read_bytes().count(b"proxy.refused") >= 2, "the proxies to be told of")
+        with server.session(source_ip=PROXY, begin=header) as wire:
+            assert send(wire, CONTENT).startswith("250")
+    wait_until(lambda: server.log.read_bytes().count(b"proxy.refused") >= 2, "the rejected PROXY headers to be logged")

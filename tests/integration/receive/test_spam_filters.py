@@ -1,4 +1,4 @@
-"""Spam filters that are really there: Debian's spamd and Rspamd; and servers that are none, or silent."""
+"""Spam filtering with real spamd and Rspamd servers, and with broken or silent ones."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ HAM = (
     b"Shall we meet at noon, at the place by the river?\r\n"
 )
 SPAM = HAM + GTUBE + b"\r\n"
-GLOBAL = replace(ORIGIN, client_ip="193.0.6.139")
+PUBLIC_ORIGIN = replace(ORIGIN, client_ip="193.0.6.139")
 
 
 @pytest.fixture(scope="module")
@@ -53,28 +53,26 @@ def rspamd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         yield port
 
 
-async def judged(engine: SpamEngine, content: bytes, *, timeout_s: float = MAX_WAIT_S) -> tuple[SpamResult, list[str]]:
-    told: list[str] = []
-    spam = SpamFilter(engine, on_unavailable=lambda name, reason: told.append(reason), timeout_s=timeout_s)
-    return await spam.scan(content, GLOBAL), told
+async def scan(engine: SpamEngine, content: bytes, *, timeout_s: float = MAX_WAIT_S) -> tuple[SpamResult, list[str]]:
+    reasons: list[str] = []
+    spam = SpamFilter(engine, on_unavailable=lambda name, reason: reasons.append(reason), timeout_s=timeout_s)
+    return await spam.scan(content, PUBLIC_ORIGIN), reasons
 
 
 def spamassassin(port: int) -> SpamAssassin:
     return SpamAssassin("127.0.0.1", port)
 
 
-async def test_spamd_on_gtube(spamd: int) -> None:
-    """The test string is spam, by its rule."""
-    result, _ = await judged(spamassassin(spamd), SPAM)
+async def test_spamd_classifies_gtube_as_spam(spamd: int) -> None:
+    result, _ = await scan(spamassassin(spamd), SPAM)
     assert (result.result, result.threshold) == ("spam", 5.0)
     assert result.score is not None
     assert result.score > 900
     assert "GTUBE" in result.rules
 
 
-async def test_spamd_on_ham(spamd: int) -> None:
-    """An honest message is none, and spamd has understood who sent it."""
-    result, _ = await judged(spamassassin(spamd), HAM)
+async def test_spamd_classifies_normal_mail_as_ham_and_parses_received_header(spamd: int) -> None:
+    result, _ = await scan(spamassassin(spamd), HAM)
     assert result.result == "ham"
     assert result.score is not None
     assert result.score < 5
@@ -87,59 +85,55 @@ async def test_spamd_reports_rdns_none_only_without_confirmed_reverse_dns(
 ) -> None:
     dns = Dns({("139.6.0.193.in-addr.arpa", "PTR"): ("mail.example.org",), ("mail.example.org", "A"): (address,)})
     spam = SpamFilter(spamassassin(spamd), on_unavailable=print, timeout_s=MAX_WAIT_S)
-    report = await CheckRunner(dns, events=event_log()[0], timeout_s=MAX_WAIT_S).run(HAM, GLOBAL, ["spam"], spam=spam)
+    report = await CheckRunner(dns, events=event_log()[0], timeout_s=MAX_WAIT_S).run(
+        HAM, PUBLIC_ORIGIN, ["spam"], spam=spam
+    )
     [result] = report.to_json()
     assert result["spam"] == "ham"
     assert ("RDNS_NONE" in result["rules"]) is not is_confirmed
 
 
-async def test_spamd_at_the_largest(spamd: int) -> None:
-    """The largest message it is shown is judged."""
+async def test_spamd_scans_message_of_maximum_size(spamd: int) -> None:
     engine = spamassassin(spamd)
     content = (SPAM + b"padding, line after line\r\n" * 30_000)[: engine.max_bytes]
-    result, told = await judged(engine, content)
-    assert (result.result, told) == ("spam", [])
+    result, reasons = await scan(engine, content)
+    assert (result.result, reasons) == ("spam", [])
 
 
-async def test_many_at_once(spamd: int) -> None:
-    """More messages than spamd has children are all judged."""
-    results = await asyncio.gather(*(judged(spamassassin(spamd), content) for content in (HAM, SPAM) * 10))
+async def test_spamd_scans_more_concurrent_messages_than_it_has_workers(spamd: int) -> None:
+    results = await asyncio.gather(*(scan(spamassassin(spamd), content) for content in (HAM, SPAM) * 10))
     assert [result.result for result, _ in results] == ["ham", "spam"] * 10
 
 
-async def test_rspamd_on_gtube(rspamd: int) -> None:
-    """The test string is spam there too."""
-    result, _ = await judged(Rspamd(f"http://127.0.0.1:{rspamd}"), SPAM)
+async def test_rspamd_classifies_gtube_as_spam(rspamd: int) -> None:
+    result, _ = await scan(Rspamd(f"http://127.0.0.1:{rspamd}"), SPAM)
     assert (result.result, result.action, result.rules) == ("spam", "reject", ("GTUBE",))
 
 
-async def test_rspamd_knows_the_envelope(rspamd: int) -> None:
-    """Client, HELO, reverse-path, every recipient, login and id reach its rules."""
-    result, _ = await judged(Rspamd(f"http://127.0.0.1:{rspamd}/"), HAM)
+async def test_rspamd_receives_client_ip_helo_envelope_and_message_id(rspamd: int) -> None:
+    result, _ = await scan(Rspamd(f"http://127.0.0.1:{rspamd}/"), HAM)
     assert (result.result, result.action, result.threshold) == ("ham", "no action", 15.0)
-    asked = "ASKED_grace@example.com+joan@example.com|ada@example.org|193.0.6.139|client.test||srv.id"
-    assert asked in result.rules
+    envelope_symbol = "ASKED_grace@example.com+joan@example.com|ada@example.org|193.0.6.139|client.test||srv.id"
+    assert envelope_symbol in result.rules
 
 
-async def test_rspamd_defers(rspamd: int) -> None:
-    """Its soft reject becomes a temporary SMTP reply."""
-    result, _ = await judged(Rspamd(f"http://127.0.0.1:{rspamd}"), HAM + b"ratelimited\r\n")
-    reply, _ = find_check_rejection(CheckReport({"spam": result}), ("spam",), GLOBAL)
+async def test_rspamd_soft_reject_becomes_451_reply(rspamd: int) -> None:
+    result, _ = await scan(Rspamd(f"http://127.0.0.1:{rspamd}"), HAM + b"ratelimited\r\n")
+    reply, _ = find_check_rejection(CheckReport({"spam": result}), ("spam",), PUBLIC_ORIGIN)
     assert (reply.code, reply.status) == (451, "4.7.1")
 
 
-async def test_rspamd_marks(rspamd: int) -> None:
-    """Probable spam is let through, its action told."""
-    result, _ = await judged(Rspamd(f"http://127.0.0.1:{rspamd}"), HAM + b"bargain\r\n")
+async def test_rspamd_add_header_action_counts_as_ham(rspamd: int) -> None:
+    result, _ = await scan(Rspamd(f"http://127.0.0.1:{rspamd}"), HAM + b"bargain\r\n")
     assert (result.result, result.action, result.score) == ("ham", "add header", 7.5)
 
 
-async def served(answer: bytes) -> asyncio.Server:
-    """Return a server that sends *answer* to whoever connects, and then waits."""
+async def fixed_reply_server(response: bytes) -> asyncio.Server:
+    """Return a server that sends *response* to every client, and then waits."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(10)
-        writer.write(answer)
+        writer.write(response)
         await reader.read()
         writer.close()
 
@@ -150,7 +144,7 @@ JSON = json.dumps({"is_skipped": False, "score": 3.1, "required_score": 15, "act
 
 
 @pytest.mark.parametrize(
-    ("answer", "word"),
+    ("response", "expected"),
     [
         (f"HTTP/1.1 200 OK\r\nContent-Length: {len(JSON)}\r\n\r\n{JSON}".encode(), "ham"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}", "temperror"),
@@ -160,29 +154,26 @@ JSON = json.dumps({"is_skipped": False, "score": 3.1, "required_score": 15, "act
         (b"", "temperror"),
     ],
 )
-async def test_servers_that_are_no_rspamd(answer: bytes, word: str) -> None:
-    """What is not an answer of Rspamd in time is `temperror`."""
-    async with await served(answer) as server:
+async def test_invalid_or_missing_rspamd_response_is_temperror(response: bytes, expected: str) -> None:
+    async with await fixed_reply_server(response) as server:
         port = server.sockets[0].getsockname()[1]
-        result, told = await judged(Rspamd(f"http://127.0.0.1:{port}"), HAM, timeout_s=0.5)
-    assert result.result == word
-    assert bool(told) == (word == "temperror")
+        result, reasons = await scan(Rspamd(f"http://127.0.0.1:{port}"), HAM, timeout_s=0.5)
+    assert result.result == expected
+    assert bool(reasons) == (expected == "temperror")
 
 
-@pytest.mark.parametrize("answer", [b"", b"SPAMD/1.1 0 EX_OK\r\n", b"x" * 100_000])
-async def test_servers_that_are_no_spamd(answer: bytes) -> None:
-    """What is not an answer of spamd in time is `temperror`."""
-    async with await served(answer) as server:
+@pytest.mark.parametrize("response", [b"", b"SPAMD/1.1 0 EX_OK\r\n", b"x" * 100_000])
+async def test_invalid_or_missing_spamd_response_is_temperror(response: bytes) -> None:
+    async with await fixed_reply_server(response) as server:
         port = server.sockets[0].getsockname()[1]
-        result, told = await judged(spamassassin(port), HAM, timeout_s=0.5)
-    assert (result.result, len(told)) == ("temperror", 1)
+        result, reasons = await scan(spamassassin(port), HAM, timeout_s=0.5)
+    assert (result.result, len(reasons)) == ("temperror", 1)
 
 
 @pytest.mark.parametrize("kind", ["spamd", "rspamd"])
-async def test_nobody_there(kind: str) -> None:
-    """A filter that is not running is `temperror` at once."""
+async def test_unreachable_spam_filter_is_temperror(kind: str) -> None:
     port = free_port()
     engine: SpamEngine = spamassassin(port) if kind == "spamd" else Rspamd(f"http://127.0.0.1:{port}")
-    result, told = await judged(engine, HAM)
+    result, reasons = await scan(engine, HAM)
     assert result.result == "temperror"
-    assert "timed out" not in told
+    assert "timed out" not in reasons

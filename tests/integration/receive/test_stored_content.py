@@ -1,4 +1,4 @@
-"""What clients do while their large content goes to the message store."""
+"""Inbound messages that are large enough to be streamed to the message store."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LARGE = b"Subject: large\r\n\r\n" + LINE * 8000
 
 
 class Client:
-    """A session on a socket, so that anything can be said."""
+    """A raw SMTP client."""
 
     def __init__(self, port: int) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), timeout=MAX_WAIT_S)
@@ -26,19 +26,19 @@ class Client:
         self.reply()
         self.say(b"EHLO client.test")
 
-    def say(self, line: bytes, *, follows: bytes = b"") -> str:
-        """Say *line*, and return the last line of the answer."""
-        self.socket.sendall(line + b"\r\n" + follows)
+    def say(self, line: bytes, *, payload: bytes = b"") -> str:
+        """Send *line* and *payload*, and return the last line of the reply."""
+        self.socket.sendall(line + b"\r\n" + payload)
         return self.reply()
 
     def reply(self) -> str:
-        """Return the last line of an answer."""
+        """Return the last line of the next reply."""
         while (line := self._replies.readline())[3:4] == b"-":
             pass
         return line.decode()
 
     def data(self, content: bytes) -> str:
-        """Send a message by DATA."""
+        """Send a message with DATA, and return the reply."""
         for command in (*ENVELOPE, b"DATA"):
             self.say(command)
         self.socket.sendall(content)
@@ -47,34 +47,33 @@ class Client:
 
 @pytest.fixture(scope="module")
 def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Relay]:
-    """Reception with a store, for all tests of this file."""
+    """An SMTP server with a message store."""
     directory = tmp_path_factory.mktemp("relay")
-    there = Relay(
+    instance = Relay(
         directory, f"embedded://{directory / 'queue'}", command="receive", smtp_threads=1, smtp_maxsize=1_000_000,
         storage_address=f"dir://{directory / 'store'}", storage_threshold=200_000,
         smtp_repair="date,message-id,blank-line",
     )  # fmt: skip
-    there.start()
-    there.wait_ready()
-    yield there
-    there.cleanup()
+    instance.start()
+    instance.wait_ready()
+    yield instance
+    instance.cleanup()
 
 
 @pytest.fixture
 def client(relay: Relay) -> Iterator[Client]:
-    """A greeted client."""
-    there = Client(relay.port)
-    yield there
-    there.socket.close()
+    instance = Client(relay.port)
+    yield instance
+    instance.socket.close()
 
 
-def objects(relay: Relay) -> list[str]:
-    """Return what is in the store, half a content included."""
+def stored_files(relay: Relay) -> list[str]:
+    """Return the files in the store, including partial ones."""
     return [path.name for path in (relay.directory / "store").rglob("*") if path.is_file() and len(path.name) >= 32]
 
 
-def received(relay: Relay) -> Any:
-    """Take the one message that is in the inbox, with its content."""
+def consume_message(relay: Relay) -> Any:
+    """Consume the next inbox message, and return its JSON and content."""
     storage = str(relay.options["storage-address"])
     with connect(str(relay.options["rabbitmq-address"]), storage=storage) as queues:
         message = next(iter(queues.consume("inbox")))
@@ -82,12 +81,11 @@ def received(relay: Relay) -> Any:
             return dict(message), message.content
 
 
-def test_a_large_message_is_taken_by_data_and_by_chunks(relay: Relay, client: Client):
-    """The same one, and small ones before and after it."""
+def test_large_message_is_stored_intact_via_data_and_bdat(relay: Relay, client: Client):
     assert client.data(b"Subject: small\r\n\r\nhello\r\n").startswith("250")
-    assert "mime" in received(relay)[0]
+    assert "mime" in consume_message(relay)[0]
     assert client.data(LARGE).startswith("250")
-    properties, content = received(relay)
+    properties, content = consume_message(relay)
     assert content.endswith(LARGE)
     assert properties["size"] == len(LARGE)
     for command in ENVELOPE:
@@ -95,15 +93,15 @@ def test_a_large_message_is_taken_by_data_and_by_chunks(relay: Relay, client: Cl
     for start in range(0, len(LARGE), 300_000):
         chunk = LARGE[start : start + 300_000]
         last = b" LAST" if start + 300_000 >= len(LARGE) else b""
-        assert client.say(b"BDAT %d%b" % (len(chunk), last), follows=chunk).startswith("250")
-    assert received(relay)[1].endswith(LARGE)
+        assert client.say(b"BDAT %d%b" % (len(chunk), last), payload=chunk).startswith("250")
+    assert consume_message(relay)[1].endswith(LARGE)
     assert client.data(b"Subject: small\r\n\r\nhello\r\n").startswith("250")
-    assert received(relay)[1].endswith(b"\r\n\r\nhello\r\n")
+    assert consume_message(relay)[1].endswith(b"\r\n\r\nhello\r\n")
 
 
 def test_missing_blank_line_is_inserted_in_stored_content(relay: Relay, client: Client):
     assert client.data(b"Subject: large\r\n" + LINE * 8000).startswith("250")
-    properties, content = received(relay)
+    properties, content = consume_message(relay)
     assert properties["mime-header"].endswith("Subject: large\r\n\r\n")
     assert content.endswith(LARGE)
 
@@ -118,29 +116,27 @@ def test_missing_blank_line_is_inserted_in_stored_content(relay: Relay, client: 
     ],
     ids=["line end", "NUL", "long line", "too large"],
 )
-def test_what_is_refused_leaves_nothing(relay: Relay, client: Client, content: bytes, code: str):
-    """Whenever it is found out; the session goes on."""
-    before = objects(relay)
+def test_rejected_large_message_leaves_no_file_in_store(relay: Relay, client: Client, content: bytes, code: str):
+    before = stored_files(relay)
     assert client.data(content)[0] == code[0]
-    wait_until(lambda: objects(relay) == before, "half a content to be gone")
+    wait_until(lambda: stored_files(relay) == before, "the partial file to be deleted")
     assert client.data(b"Subject: small\r\n\r\nhello\r\n").startswith("250")
-    assert received(relay)[1].endswith(b"\r\n\r\nhello\r\n")
+    assert consume_message(relay)[1].endswith(b"\r\n\r\nhello\r\n")
 
 
-@pytest.mark.parametrize("how", ["hangs up", "thinks better of it"])
-def test_a_client_that_breaks_off_leaves_nothing(relay: Relay, client: Client, how: str):
-    """No message, and no file."""
-    before = objects(relay)
+@pytest.mark.parametrize("how", ["disconnects", "sends RSET"])
+def test_aborted_bdat_transfer_leaves_no_file_in_store(relay: Relay, client: Client, how: str):
+    before = stored_files(relay)
     for command in ENVELOPE:
         client.say(command)
-    client.say(b"BDAT 600000", follows=LARGE[:600_000])
-    assert len(objects(relay)) == len(before) + 1
-    if how == "hangs up":
+    client.say(b"BDAT 600000", payload=LARGE[:600_000])
+    assert len(stored_files(relay)) == len(before) + 1
+    if how == "disconnects":
         client.socket.close()
         client.socket = socket.socket()
         client._replies.close()
     else:
         client.say(b"RSET")
         assert client.data(b"Subject: small\r\n\r\nhello\r\n").startswith("250")
-        assert received(relay)[1].endswith(b"\r\n\r\nhello\r\n")
-    wait_until(lambda: objects(relay) == before, "half a content to be gone")
+        assert consume_message(relay)[1].endswith(b"\r\n\r\nhello\r\n")
+    wait_until(lambda: stored_files(relay) == before, "the partial file to be deleted")

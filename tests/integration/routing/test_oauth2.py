@@ -54,14 +54,14 @@ async def check_workers_share_the_token(tokens, login: OAuth2Login, address: str
     assert len({request["refresh_token"] for request in tokens.requests}) == len(tokens.requests) == 6
 
 
-async def test_single_use_token_is_shared_and_survives_a_restart(tokens, login, address):
+async def test_rotating_refresh_token_is_shared_by_workers_and_survives_restart(tokens, login, address):
     await check_workers_share_the_token(tokens, login, address)
     with contextlib.closing(Database(address)) as database:
         versions, rules = database.read()
     assert not any([*versions.values(), *rules.values()]), "a token must not look like a change of the rules"
 
 
-async def test_token_is_shared_by_a_postgresql_user_who_owns_nothing(tokens, login, postgresql):
+async def test_refresh_token_is_shared_when_postgresql_user_owns_no_tables(tokens, login, postgresql):
     address = postgresql.create_database()
     with contextlib.closing(Database(address)) as database:
         database.open()
@@ -73,13 +73,13 @@ async def test_token_is_shared_by_a_postgresql_user_who_owns_nothing(tokens, log
     await check_workers_share_the_token(tokens, login, restricted_address)
 
 
-async def test_newly_configured_token_replaces_the_stored_one(tokens, login, address):
+async def test_newly_configured_refresh_token_replaces_stored_one(tokens, login, address):
     await start_worker(login, address).get()
     tokens.refresh_token = "after-a-new-login"
     assert tokens.is_valid(await start_worker(replace(login, refresh_token="after-a-new-login"), address).get())
 
 
-async def test_stored_token_is_tried_again_after_a_rejection(tokens, login, address):
+async def test_stored_refresh_token_is_retried_after_rejection(tokens, login, address):
     await start_worker(login, address).get()
     now = 0.0
     worker = start_worker(login, address, now=lambda: now)
@@ -91,7 +91,7 @@ async def test_stored_token_is_tried_again_after_a_rejection(tokens, login, addr
     assert tokens.is_valid(await worker.get())
 
 
-async def test_token_is_saved_once_the_database_is_back(tokens, login, tmp_path):
+async def test_refresh_token_is_saved_once_database_recovers(tokens, login, tmp_path):
     now, problems, address = 0.0, [], f"sqlite:///{tmp_path}/later/rules.db"
     worker = start_worker(login, address, now=lambda: now, on_unsaved=problems.append)
     assert tokens.is_valid(await worker.get())
@@ -103,7 +103,7 @@ async def test_token_is_saved_once_the_database_is_back(tokens, login, tmp_path)
     assert tokens.is_valid(await start_worker(login, address).get())
 
 
-def test_lease_of_a_dead_process_expires(login, address):
+def test_token_refresh_lease_of_dead_process_expires(login, address):
     now = utc_now()
     store = RefreshTokenStore(address, lambda: now)
     assert store.try_lease(login) is not None
@@ -112,7 +112,7 @@ def test_lease_of_a_dead_process_expires(login, address):
     assert store.try_lease(login) is not None
 
 
-async def test_client_switches_to_basic_authentication_and_remembers(tokens, login):
+async def test_token_client_falls_back_to_basic_auth_and_keeps_using_it(tokens, login):
     tokens.requires_basic_auth, tokens.client_secret, tokens.lifetime_s = True, "with: a+space%", 0
     worker = start_worker(replace(login, client_secret=tokens.client_secret))
     assert await worker.get() != await worker.get()
@@ -121,7 +121,7 @@ async def test_client_switches_to_basic_authentication_and_remembers(tokens, log
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
 @pytest.mark.parametrize("text", [" abc \r\n", '{"access_token": "abc"}\r\n'])
-async def test_token_file_may_have_any_unicode_encoding(tmp_path, encoding: str, text: str):
+async def test_oauth2_token_file_may_use_utf8_or_utf16(tmp_path, encoding: str, text: str):
     (tmp_path / "token").write_bytes(text.encode(encoding))
     assert await start_worker(OAuth2Login(user=USER, token_file=str(tmp_path / "token"))).get() == "abc"
 
@@ -163,7 +163,7 @@ def over_tls(login: OAuth2Login, host: str = "127.0.0.1") -> TokenSource:
     return start_worker(replace(login, token_url=login.token_url.replace("http://127.0.0.1", f"https://{host}")))
 
 
-async def test_token_request_uses_the_proxy_unless_excluded(tokens, login, proxy, monkeypatch):
+async def test_token_request_uses_https_proxy_unless_host_is_in_no_proxy(tokens, login, proxy, monkeypatch):
     tokens.rotates = False
     assert tokens.is_valid(await over_tls(login).get())
     monkeypatch.setenv("NO_PROXY", "example.test, 127.0.0.1")
@@ -171,7 +171,7 @@ async def test_token_request_uses_the_proxy_unless_excluded(tokens, login, proxy
     assert [request.split()[:2] for request in proxy] == [["CONNECT", f"127.0.0.1:{tokens.server_port}"]]
 
 
-async def test_certificate_is_verified_through_the_proxy(tokens, login, proxy):
+async def test_token_endpoint_certificate_is_verified_through_proxy(tokens, login, proxy):
     with pytest.raises(TokenError, match="certificate"):
         await over_tls(login, "localhost").get()
     assert (len(proxy), tokens.requests) == (1, [])
@@ -180,7 +180,9 @@ async def test_certificate_is_verified_through_the_proxy(tokens, login, proxy):
 @pytest.mark.parametrize(
     ("old", "new", "expected"), [("p%40ss", "hunter2", "407"), ("http://me:", "socks5://me:hunter2", "proxy")]
 )
-async def test_proxy_errors_hide_its_password(tokens, login, proxy, monkeypatch, old: str, new: str, expected: str):
+async def test_proxy_errors_do_not_reveal_proxy_password(
+    tokens, login, proxy, monkeypatch, old: str, new: str, expected: str
+):
     monkeypatch.setenv("HTTPS_PROXY", os.environ["HTTPS_PROXY"].replace(old, new))
     with pytest.raises(TokenError, match=expected) as error:
         await over_tls(login).get()

@@ -101,7 +101,9 @@ async def send(harness: DeliveryHarness, count: int) -> None:
     await asyncio.gather(*map(harness.deliver, messages))
 
 
-async def test_xoauth2_with_expiry_and_revocation_under_load(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_xoauth2_delivery_to_postfix_survives_token_expiry_and_revocation(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ca, context, now = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), 0.0
     ca.configure_trust(context)
     monkeypatch.setattr("mtaq.deliver.routing.accounts.uptime_s", lambda: now)
@@ -140,7 +142,7 @@ async def test_xoauth2_with_expiry_and_revocation_under_load(directory: Path, mo
             assert {stored.json["results"][0]["authentication"] for stored in delivered} == {"XOAUTH2"}
 
 
-async def test_failover_between_two_instances(directory: Path) -> None:
+async def test_delivery_fails_over_to_second_postfix_smarthost_and_back(directory: Path) -> None:
     first, second = (PostfixHold(directory / name, sessions=10) for name in ("first", "second"))
     settings = options(
         smarthost=f"[127.0.0.1]:{first.port}, [127.0.0.1]:{second.port}", delivery_messages_per_connection=1

@@ -63,7 +63,7 @@ def count(harness: DeliveryHarness, queue: str) -> int:
     return len(harness.queues.stored[queue])
 
 
-async def test_precedence_of_routes_and_overrides() -> None:
+async def test_route_precedence_is_explicit_route_then_dns_override_then_tag_then_default() -> None:
     async with FakeMx() as default, FakeMx() as named, FakeMx() as office:
         settings = options(smarthost=f"[127.0.0.1]:{default.port}")
         async with DeliveryHarness(options=settings) as harness:
@@ -84,7 +84,7 @@ async def test_precedence_of_routes_and_overrides() -> None:
             assert harness.result("retry")["status"] == "4.3.5"
 
 
-async def test_route_matches_the_mx_site_and_looks_it_up_only_when_needed():
+async def test_route_matches_mx_site_and_resolves_mx_only_when_needed():
     async with FakeMx() as default, FakeMx() as hosted, FakeMx() as named:
         harness = DeliveryHarness(options=options(smarthost=f"127.0.0.1:{default.port}"))
         harness.resolver.add("hosted.test", (10, "a.mx.big.test", "127.0.0.1"), (20, "backup.test", "127.0.0.1"))
@@ -110,7 +110,7 @@ async def test_route_matches_the_mx_site_and_looks_it_up_only_when_needed():
             assert harness.result("retry")["state"] == "dns"
 
 
-async def test_route_is_a_custom_property_on_a_relay_without_named_routes() -> None:
+async def test_route_property_is_ignored_when_no_named_routes_exist() -> None:
     async with (
         FakeMx() as server,
         DeliveryHarness(options=options(smarthost="127.0.0.1", smarthost_port=server.port)) as harness,
@@ -120,7 +120,7 @@ async def test_route_is_a_custom_property_on_a_relay_without_named_routes() -> N
         assert len(server.mail) == 3
 
 
-async def test_every_host_and_then_the_fallback_gets_a_turn() -> None:
+async def test_failover_tries_every_route_host_and_then_the_fallback_route() -> None:
     busy = Script(replies={"banner": b"421 4.7.0 too many connections from your IP\r\n"})
     async with (
         FakeMx(busy) as one,
@@ -137,7 +137,8 @@ async def test_every_host_and_then_the_fallback_gets_a_turn() -> None:
         assert backup.mail[0].commands[0].startswith("MAIL FROM:<ada@example.org>")
 
 
-async def test_no_failover_after_an_unanswered_final_dot() -> None:
+async def test_route_does_not_fail_over_after_unanswered_final_dot() -> None:
+    """The first server may have accepted the message."""
     async with FakeMx(Script(drop=frozenset({"content"}))) as first, FakeMx() as second, DeliveryHarness() as harness:
         main = route("main", first.port, second.port, fallback="backup")
         set_rules(harness.control, "routes", main, route("backup", second.port))
@@ -145,7 +146,7 @@ async def test_no_failover_after_an_unanswered_final_dot() -> None:
         assert (count(harness, "retry"), second.dialogs) == (1, [])
 
 
-async def test_an_operators_pause_does_not_fail_over() -> None:
+async def test_route_paused_by_operator_does_not_fail_over() -> None:
     async with FakeMx() as mx, DeliveryHarness() as harness:
         set_rules(harness.control, "routes", route("main", mx.port, fallback="backup"), route("backup", mx.port))
         set_rules(harness.control, "pauses", Pause(scope=Scope(), route="main", created_at=START))
@@ -155,7 +156,7 @@ async def test_an_operators_pause_does_not_fail_over() -> None:
         assert len(mx.mail) == 1
 
 
-async def test_rejected_password_pauses_until_a_probe_resume_or_reload(provider: ProviderSink) -> None:
+async def test_rejected_smarthost_password_pauses_route_until_probe_resume_or_reload(provider: ProviderSink) -> None:
     async with world_for(provider, smarthost_password="old-password") as harness:
         await asyncio.gather(*(harness.deliver(outbox_json(security=level)) for level in ("required", "verified") * 5))
         await harness.deliver(outbox_json())
@@ -174,7 +175,7 @@ async def test_rejected_password_pauses_until_a_probe_resume_or_reload(provider:
         assert (len(provider.mail), count(harness, "failure")) == (1, 0)
 
 
-async def test_an_operators_pause_holds_mail_that_would_fail_over(provider: ProviderSink) -> None:
+async def test_operator_pause_holds_mail_that_would_otherwise_fail_over(provider: ProviderSink) -> None:
     async with (
         FakeMx() as backup,
         world_for(provider, smarthost_password="old", smarthost_fallback="backup") as harness,
@@ -188,7 +189,7 @@ async def test_an_operators_pause_holds_mail_that_would_fail_over(provider: Prov
         assert harness.queues.stored["outbox"][-1].queue_message.headers["parked-reason"] == "pause"
 
 
-async def test_a_messages_bad_password_is_tried_once_and_pauses_nothing(provider: ProviderSink) -> None:
+async def test_bad_per_message_smarthost_password_is_tried_once_without_pausing_route(provider: ProviderSink) -> None:
     async with world_for(provider, smarthost_password="right-password") as harness:
         own = {"hostname": "127.0.0.1", "port": provider.server_address[1], "username": USER, "password": "wrong"}
         for message in (outbox_json(smarthost=own), outbox_json(smarthost=own), outbox_json()):
@@ -204,7 +205,9 @@ async def test_a_messages_bad_password_is_tried_once_and_pauses_nothing(provider
         ("ses", "454 Throttling failure: Daily message quota exceeded"),
     ],
 )
-async def test_exhausted_quota_moves_mail_to_the_fallback(provider: ProviderSink, name: str, reply: str) -> None:
+async def test_exhausted_provider_quota_moves_mail_to_fallback_route(
+    provider: ProviderSink, name: str, reply: str
+) -> None:
     provider.quota, provider.quota_reply = 0, reply
     changes = {"smarthost_provider": name, "smarthost_password": "right-password", "smarthost_fallback": "backup"}
     async with FakeMx() as backup, world_for(provider, **changes) as harness:
@@ -215,7 +218,7 @@ async def test_exhausted_quota_moves_mail_to_the_fallback(provider: ProviderSink
 
 
 @pytest.mark.parametrize("is_allowed", [False, True])
-async def test_plaintext_auth_is_opt_in(is_allowed: bool) -> None:
+async def test_route_sends_auth_without_tls_only_if_explicitly_allowed(is_allowed: bool) -> None:
     script = Script(replies={"EHLO": b"250-mx.test\r\n250 AUTH PLAIN\r\n", "AUTH": b"235 ok\r\n"})
     async with FakeMx(script) as mx, DeliveryHarness() as harness:
         set_rules(
@@ -228,7 +231,7 @@ async def test_plaintext_auth_is_opt_in(is_allowed: bool) -> None:
         assert bool(harness.lines.of("delivery.plaintext_auth")) == is_allowed
 
 
-async def test_verified_tls_with_only_rsa_key_exchange() -> None:
+async def test_verified_tls_works_with_server_that_offers_only_rsa_key_exchange() -> None:
 
     ca, server = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     ca.issue_cert("127.0.0.1", key_type=trustme.KeyType.RSA).configure_cert(server)
@@ -245,7 +248,7 @@ async def test_verified_tls_with_only_rsa_key_exchange() -> None:
         assert harness.result("success")["cipher"]["name"] == "AES128-SHA"
 
 
-async def test_a_token_is_never_sent_to_an_unverified_server(provider: ProviderSink) -> None:
+async def test_oauth2_token_is_never_sent_to_unverified_server(provider: ProviderSink) -> None:
     harness = world_for(provider, smarthost_security="optional", **oauth2(provider.tokens))
     untrusting = network_context(verified_tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     async with DeliveryHarness(options=harness.options, network=untrusting) as harness:
@@ -253,7 +256,9 @@ async def test_a_token_is_never_sent_to_an_unverified_server(provider: ProviderS
         assert (harness.result("retry")["state"], provider.logins) == ("starttls", 0)
 
 
-async def test_a_rejected_token_is_refreshed_once(provider: ProviderSink, tokens: TokenServer) -> None:
+async def test_rejected_oauth2_token_is_refreshed_once_before_route_pauses(
+    provider: ProviderSink, tokens: TokenServer
+) -> None:
     async with world_for(provider, **oauth2(tokens)) as harness:
         await harness.deliver(outbox_json())
         tokens.revoke()
@@ -271,7 +276,10 @@ async def test_a_rejected_token_is_refreshed_once(provider: ProviderSink, tokens
     ("response", "is_paused"),
     [((503, b"down"), False), ((200, b"[]"), False), ((200, b'{"access_token": "a\\r\\nb"}'), False), (None, True)],
 )
-async def test_mail_waits_for_the_token_endpoint(provider: ProviderSink, response: Any, is_paused: bool) -> None:
+async def test_mail_is_deferred_when_token_endpoint_fails(
+    provider: ProviderSink, response: Any, is_paused: bool
+) -> None:
+    """Only rejected client credentials also pause the route."""
     tokens = provider.tokens
     async with world_for(provider, **oauth2(tokens)) as harness:
         tokens.response, tokens.client_secret = response, "rotated"
@@ -282,7 +290,9 @@ async def test_mail_waits_for_the_token_endpoint(provider: ProviderSink, respons
         assert "my-client-secret" not in repr((harness.lines.records, harness.queues.stored, harness.control.unsaved))
 
 
-async def test_the_token_file_is_reread(provider: ProviderSink, tokens: TokenServer, tmp_path: Any) -> None:
+async def test_oauth2_token_file_is_reread_after_rotation(
+    provider: ProviderSink, tokens: TokenServer, tmp_path: Any
+) -> None:
     path = tmp_path / "token"
     async with world_for(provider, smarthost_oauth2_token_file=str(path)) as harness:
         await harness.deliver(outbox_json())
@@ -294,7 +304,7 @@ async def test_the_token_file_is_reread(provider: ProviderSink, tokens: TokenSer
         assert (len(provider.mail), tokens.rejected) == (3, 0)
 
 
-async def test_tokens_are_refreshed_early_and_outlast_an_outage(tokens: TokenServer) -> None:
+async def test_oauth2_token_is_refreshed_early_and_reused_during_endpoint_outage(tokens: TokenServer) -> None:
     now, changes = 0.0, list[TokenError | None]()
     login = OAuth2Login(
         user=USER, token_url=tokens.url, client_secret=tokens.client_secret, refresh_token=tokens.refresh_token
@@ -316,7 +326,7 @@ async def test_tokens_are_refreshed_early_and_outlast_an_outage(tokens: TokenSer
     assert [error is None for error in changes] == [False, True]
 
 
-async def test_doctor_reports_broken_routes(provider: ProviderSink) -> None:
+async def test_doctor_reports_route_with_missing_fallback_and_bad_password(provider: ProviderSink) -> None:
     broken = route("shop", provider.server_address[1], username=USER, password="old-password", fallback="gone")
     settings = load(path="/dev/null", environ={}, overrides=())
     findings = [each async for each in check_routes(settings, {"routes": [broken]})]

@@ -56,7 +56,7 @@ async def smarthost(**changes):
 
 
 @pytest.mark.parametrize("reply", ACCOUNT_REPLIES)
-async def test_known_account_reply_pauses_the_sender_and_then_the_route(reply: str):
+async def test_known_account_level_rejection_pauses_sender_and_then_whole_route(reply: str):
     async with smarthost() as host:
         assert await host.send(reply) == "retry"
         assert host.harness.result("retry")["category"] not in ("bad-mailbox", "bad-domain", "tls")
@@ -68,7 +68,7 @@ async def test_known_account_reply_pauses_the_sender_and_then_the_route(reply: s
         assert await host.send(None) == "success"
 
 
-async def test_other_senders_keep_the_route_while_one_fails_over():
+async def test_paused_sender_uses_fallback_while_other_senders_keep_primary_route():
     async with FakeMx() as backup, smarthost(smarthost_fallback="backup") as host:
         fallback = RouteRule(name="backup", hosts=(f"127.0.0.1:{backup.port}",), created_at=START)
         set_rules(host.harness.control, "routes", fallback)
@@ -78,7 +78,7 @@ async def test_other_senders_keep_the_route_while_one_fails_over():
 
 
 @pytest.mark.parametrize(("reply", "expected_queue"), [(ACCOUNT_REPLIES[4], "retry"), ("554 5.7.1 spam", "failure")])
-async def test_one_message_to_many_recipients_is_submitted_once(reply: str, expected_queue: str):
+async def test_rejected_multi_recipient_message_is_submitted_to_smarthost_only_once(reply: str, expected_queue: str):
     async with smarthost(delivery_max_recipients=100) as host:
         host.answer(reply)
         messages = [outbox_json(f"r{n}@example.com", message_id=f"test.{'0' * 26}.{n + 2}") for n in range(30)]
@@ -87,7 +87,7 @@ async def test_one_message_to_many_recipients_is_submitted_once(reply: str, expe
         assert sum(dialog.count("DATA") for dialog in host.mx.dialogs) == 1
 
 
-async def test_unknown_reply_holds_mail_after_a_streak():
+async def test_repeated_unknown_smarthost_rejection_pauses_route_instead_of_bouncing():
     async with smarthost() as host:
         outcomes = [await host.send(UNKNOWN_REPLY, f"bounce-{n}@example.org") for n in range(MAX_STREAK + 2)]
         assert outcomes == ["failure"] * (MAX_STREAK - 1) + ["retry", "held", "held"]
@@ -103,7 +103,7 @@ async def test_unknown_reply_holds_mail_after_a_streak():
 
 
 @pytest.mark.parametrize("reply", [UNKNOWN_REPLY, "554 5.7.1 Account suspended", "550 Account is disabled"])
-async def test_streak_of_one_sender_holds_only_that_sender(reply: str):
+async def test_repeated_smarthost_rejections_of_one_sender_pause_only_that_sender(reply: str):
     async with smarthost() as host:
         outcomes = [await host.send(reply) for _ in range(MAX_STREAK + 1)]
         assert outcomes[-2:] == ["retry", "held"]
@@ -121,7 +121,7 @@ async def test_streak_of_one_sender_holds_only_that_sender(reply: str):
         ("SubmissionQuotaExceeded@example.com", "SubmissionQuotaExceeded@example.com"),
     ],
 )
-async def test_echoed_recipient_cannot_pause_other_mail(recipient: str, echo: str):
+async def test_recipient_address_echoed_in_reply_cannot_trigger_route_pause(recipient: str, echo: str):
     async with smarthost(smarthost_provider="microsoft365", smarthost_security="optional") as host:
         assert await host.send(f"550 5.1.1 {echo} user unknown", recipient=recipient) == "failure"
         assert not host.pause_count
@@ -136,13 +136,13 @@ async def test_echoed_recipient_cannot_pause_other_mail(recipient: str, echo: st
         (UNKNOWN_REPLY, "always@example.com"),
     ],
 )
-async def test_replies_about_the_recipient_or_the_message_keep_bouncing(reply: str, recipient: str | None):
+async def test_repeated_recipient_or_message_rejections_bounce_without_pausing_route(reply: str, recipient: str | None):
     async with smarthost() as host:
         assert {await host.send(reply, recipient=recipient) for _ in range(MAX_STREAK + 2)} == {"failure"}
         assert not host.pause_count
 
 
-async def test_accepted_message_ends_the_streak():
+async def test_accepted_message_resets_count_of_consecutive_smarthost_rejections():
     async with smarthost() as host:
         for _ in range(2):
             assert {await host.send(UNKNOWN_REPLY) for _ in range(MAX_STREAK - 1)} == {"failure"}
@@ -150,7 +150,7 @@ async def test_accepted_message_ends_the_streak():
 
 
 @pytest.mark.parametrize("action", ["fail", "other-source"])
-async def test_response_pattern_overrides_the_hold(action):
+async def test_response_pattern_overrides_automatic_smarthost_pause(action):
     async with smarthost() as host:
         pattern = ResponsePattern(position=1, reply=ReplyPattern(code="554"), action=action, created_at=START)
         set_rules(host.harness.control, "response_patterns", pattern)
@@ -158,7 +158,7 @@ async def test_response_pattern_overrides_the_hold(action):
         assert not host.pause_count
 
 
-async def test_direct_delivery_is_never_held():
+async def test_repeated_rejections_by_mx_host_never_pause_direct_delivery():
     rejecting = Script(replies={"content": b"554 5.7.1 no\r\n"})
     async with FakeMx(rejecting) as mx, DeliveryHarness(options=options(delivery_port=mx.port)) as harness:
         harness.resolver.add("example.com", (10, "mx.example.com", mx.ip))

@@ -110,7 +110,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield Site(network, tmp_path_factory.mktemp("socks"))
 
 
-def test_receiver_sees_the_public_ip_and_its_ehlo_name_over_starttls(site: Site) -> None:
+def test_mail_through_socks_proxy_arrives_from_its_public_ip_with_its_ehlo_name(site: Site) -> None:
     site.send(f"x-mq-ip: {site.first.public_ip}", "ann@example.com")
     [arrival] = site.wait_for_arrivals("ann@example.com")
     assert (arrival["remote-ip"], arrival["helo"]) == (site.first.public_ip, site.first.ehlo_name)
@@ -119,7 +119,7 @@ def test_receiver_sees_the_public_ip_and_its_ehlo_name_over_starttls(site: Site)
     assert (result["from"], result["to"]) == (site.first.public_ip, MX_IP)
 
 
-def test_killing_the_proxy_under_load_loses_nothing(site: Site) -> None:
+def test_killing_socks_proxy_under_load_loses_no_mail(site: Site) -> None:
     recipients = [f"load{number}@example.com" for number in range(120)]
     header = f"x-mq-ip: {site.first.public_ip}"
     site.send(header, *recipients[:60])
@@ -133,7 +133,7 @@ def test_killing_the_proxy_under_load_loses_nothing(site: Site) -> None:
 
 
 @pytest.mark.parametrize("failure", [signal.SIGKILL, signal.SIGSTOP], ids=["dead", "hung"])
-def test_pool_moves_mail_to_the_working_proxy(site: Site, failure: signal.Signals) -> None:
+def test_pool_moves_mail_from_dead_or_hung_proxy_to_working_one(site: Site, failure: signal.Signals) -> None:
     recipients = [f"{failure.name}{number}@example.com" for number in range(20)]
     site.first.kill()  # closes the idle connections
     site.first.start()
@@ -147,20 +147,20 @@ def test_pool_moves_mail_to_the_working_proxy(site: Site, failure: signal.Signal
     assert {(line["remote-ip"], line["helo"]) for line in arrivals} == {(site.second.public_ip, site.second.ehlo_name)}
 
 
-def test_silent_mx_host_is_not_blamed_on_the_proxy(site: Site) -> None:
+def test_unreachable_mx_falls_back_to_next_mx_through_same_socks_proxy(site: Site) -> None:
     with dropping_packets(site.second.namespace, CLIENT_IP):
         site.send(f"x-mq-ip: {site.second.public_ip}", "ann@backup.example.com")
         [arrival] = site.wait_for_arrivals("ann@backup.example.com")
     assert arrival["remote-ip"] == site.second.public_ip
 
 
-def test_rejected_login_defers_mail_even_if_its_other_ip_cannot_be_bound(site: Site) -> None:
+def test_rejected_socks_login_defers_mail_even_if_other_source_ip_cannot_be_bound(site: Site) -> None:
     site.send(f"x-mq-ip: {SUBNET}.200\r\nx-mq-ip: {SUBNET}.201", "login@example.com")
     result = site.next_result("retry", "login@example.com")
     assert (result["state"], result["status"]) == ("bind", "4.3.5")
 
 
-def test_proxy_password_is_never_shown(site: Site) -> None:
+def test_socks_proxy_password_is_absent_from_listing_and_log(site: Site) -> None:
     listing = site.run("source", "list", "--json")
     assert f"{site.first.ip}:1080" in [row["proxy"] for row in json.loads(listing)]
     assert PASSWORD not in listing + site.relay.log.read_text()

@@ -1,4 +1,4 @@
-"""A whole configuration file with the keys of MailerQ's manual starts an instance that relays mail."""
+"""A complete MailerQ-style configuration file starts a working relay."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.instance import Relay, Sink, free_port, wait_until
 
 pytestmark = [pytest.mark.slow]
 
-FILE = """\
+CONFIGURATION = """\
 # reception
 smtp-ip: 127.0.0.1
 smtp-port: {port}
@@ -84,15 +84,16 @@ heartbeat: false
 """
 
 
-class BroughtAlong(Relay):
-    """A relay whose file is the one above; what only tests need comes by the environment."""
+class MailerQConfiguredRelay(Relay):
+    """A relay that uses the file above. Test-only settings are passed in the environment."""
 
     sink_port = 0
 
     def write_configuration(self) -> None:
-        """Write the file with this test's ports and folder."""
         self.configuration.write_text(
-            FILE.format(port=self.port, directory=self.directory, sink_port=self.sink_port, www_port=free_port())
+            CONFIGURATION.format(
+                port=self.port, directory=self.directory, sink_port=self.sink_port, www_port=free_port()
+            )
         )
         self.environment = {
             "MTAQ_METRICS_PORT": str(self.metrics_port),
@@ -101,9 +102,8 @@ class BroughtAlong(Relay):
         }
 
 
-def test_a_file_of_mailerq_relays_a_message(tmp_path: Path) -> None:
-    """Mail that comes in leaves again, and the log names each key that does nothing, and what does it here."""
-    sink, relay = Sink(tmp_path), BroughtAlong(tmp_path, "")
+def test_mailerq_configuration_relays_mail_and_logs_ignored_keys(tmp_path: Path) -> None:
+    sink, relay = Sink(tmp_path), MailerQConfiguredRelay(tmp_path, "")
     relay.sink_port = sink.port
     try:
         sink.start()
@@ -113,10 +113,10 @@ def test_a_file_of_mailerq_relays_a_message(tmp_path: Path) -> None:
             client.sendmail("ada@example.org", ["bob@example.com"], b"Subject: moved\r\n\r\nhello\r\n")
         wait_until(sink.notes, "the message at the sink")
         assert b"Subject: moved" in sink.contents()[0]
-        written = relay.log.read_text()
+        log = relay.log.read_text()
         for key in ("www-dir", "send-log-file", "rabbitmq-minqos", "smtp-sink-username"):
-            assert written.count(f": {key}: has no effect") == 1
-        assert "letmein" not in written
+            assert log.count(f": {key}: has no effect") == 1
+        assert "letmein" not in log
     finally:
         relay.cleanup()
         sink.cleanup()

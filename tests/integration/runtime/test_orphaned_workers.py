@@ -46,7 +46,7 @@ def kill_supervisor_and_wait_for_workers(relay):
 
 
 @pytest.mark.parametrize("stage", ["starting", "waiting for the broker", "ready"])
-def test_workers_exit_with_their_supervisor(relay, stage):
+def test_workers_exit_when_supervisor_is_killed(relay, stage):
     relay.options["www-port"] = free_port()
     if stage == "waiting for the broker":
         relay.options["rabbitmq-address"] = f"amqp://127.0.0.1:{free_port()}/"
@@ -66,7 +66,7 @@ def test_workers_exit_with_their_supervisor(relay, stage):
     ids=["startup", "shutdown"],
 )
 @pytest.mark.real_startup
-def test_hung_worker_kills_itself(relay, tmp_path, hang):
+def test_hung_worker_kills_itself_after_supervisor_is_killed(relay, tmp_path, hang):
     (tmp_path / "hanging_hook.py").write_text(HANGING_HOOK.format(hang=hang))
     relay.options["smtp-hook"] = "python://hanging_hook:check"
     relay.environment["PYTHONPATH"] = str(tmp_path)

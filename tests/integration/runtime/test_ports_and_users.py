@@ -1,4 +1,4 @@
-"""Ports with TLS, programs apart, another user, mail by MX: the relay as it is run for real."""
+"""Deployment setups: TLS ports, separate receive and deliver processes, and dropping root privileges."""
 
 from __future__ import annotations
 
@@ -25,31 +25,30 @@ CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 
 @pytest.fixture
 def programs() -> Iterator[ExitStack]:
-    """Stops what a test started."""
+    """Stops the programs that a test started."""
     with ExitStack() as stack:
         yield stack
 
 
 @pytest.fixture
 def open_folder() -> Iterator[Path]:
-    """A folder that other users can look into; pytest's own are closed to them whenever somebody starts it."""
+    """A directory that other users can read. pytest resets the permissions of its own directories."""
     with tempfile.TemporaryDirectory(prefix="mtaq-") as name:
         Path(name).chmod(0o755)
         yield Path(name)
 
 
 def start(programs: ExitStack, program: Relay | Sink) -> None:
-    """Start a program that the test's end stops."""
+    """Start a program, and stop it when the test ends."""
     programs.callback(program.cleanup)
     program.start()
 
 
-def test_starttls_and_a_secure_port(programs: ExitStack, tmp_path: Path) -> None:
-    """With a certificate STARTTLS is offered, the secure port speaks TLS at once, and the JSON says how it came."""
+def test_mail_is_accepted_over_starttls_and_implicit_tls(programs: ExitStack, tmp_path: Path) -> None:
     authority = trustme.CA()
-    issued = authority.issue_cert("relay.test")
-    issued.private_key_pem.write_to_path(str(tmp_path / "key.pem"))
-    for blob in issued.cert_chain_pems:
+    certificate = authority.issue_cert("relay.test")
+    certificate.private_key_pem.write_to_path(str(tmp_path / "key.pem"))
+    for blob in certificate.cert_chain_pems:
         blob.write_to_path(str(tmp_path / "chain.pem"), append=True)
     trust = ssl.create_default_context()
     authority.configure_trust(trust)
@@ -62,13 +61,15 @@ def test_starttls_and_a_secure_port(programs: ExitStack, tmp_path: Path) -> None
     start(programs, sink)
     start(programs, relay)
     relay.wait_ready()
-    # What the library resolves a name to is not the matter here: the certificate's name is.
+    # Connect by IP address, but verify the certificate against its host name.
     with smtplib.SMTP("127.0.0.1", relay.port, timeout=MAX_WAIT_S) as client:
         client._host = "relay.test"
         client.starttls(context=trust)
         assert "starttls" not in client.esmtp_features
         client.sendmail("ada@example.org", ["one@example.com"], CONTENT)
-    with smtplib.SMTP_SSL("127.0.0.1", secure_port, timeout=MAX_WAIT_S, context=without_name(trust)) as client:
+    with smtplib.SMTP_SSL(
+        "127.0.0.1", secure_port, timeout=MAX_WAIT_S, context=without_hostname_check(trust)
+    ) as client:
         client.sendmail("ada@example.org", ["two@example.com"], CONTENT)
     wait_until(lambda: len(sink.notes()) == 2, "both messages")
     for content in sink.contents():
@@ -77,17 +78,17 @@ def test_starttls_and_a_secure_port(programs: ExitStack, tmp_path: Path) -> None
     def versions() -> list[str]:
         return [event["tls_version"] for event in relay.events("session.closed") if event["session_messages"]]
 
-    wait_until(lambda: versions() == ["TLSv1.3", "TLSv1.3"], "both sessions to be told of")
+    wait_until(lambda: versions() == ["TLSv1.3", "TLSv1.3"], "both sessions to be logged")
 
 
-def without_name(trust: ssl.SSLContext) -> ssl.SSLContext:
-    """The same trust, for a connection to an address."""
+def without_hostname_check(trust: ssl.SSLContext) -> ssl.SSLContext:
     trust.check_hostname = False
     return trust
 
 
-def test_a_secure_port_closes_on_strangers_without_a_handshake(programs: ExitStack, tmp_path: Path) -> None:
-    """Who may not connect gets no TLS handshake."""
+def test_implicit_tls_port_disconnects_client_outside_range_before_handshake(
+    programs: ExitStack, tmp_path: Path
+) -> None:
     trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "both.pem"))
     secure_port = free_port()
     relay = Relay(
@@ -101,8 +102,7 @@ def test_a_secure_port_closes_on_strangers_without_a_handshake(programs: ExitSta
         assert wire.greeting == ""
 
 
-def test_receive_and_deliver_are_programs_of_their_own(programs: ExitStack, tmp_path: Path) -> None:
-    """Two instances that share nothing but the queue relay a message."""
+def test_separate_receive_and_deliver_processes_relay_through_shared_queue(programs: ExitStack, tmp_path: Path) -> None:
     address, sink = f"embedded://{tmp_path / 'queue'}", Sink(tmp_path)
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
@@ -126,14 +126,13 @@ def test_receive_and_deliver_are_programs_of_their_own(programs: ExitStack, tmp_
     assert deliver.stop() == 0
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
-def test_the_user_is_dropped_to_and_ports_survive_a_worker(programs: ExitStack, open_folder: Path) -> None:
-    """With ``user`` no process stays root, and a worker that is replaced still has its port."""
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch users")
+def test_all_processes_drop_root_and_restarted_worker_keeps_its_port(programs: ExitStack, open_folder: Path) -> None:
     queue = open_folder / "queue"
     queue.mkdir()
     os.chown(queue, 65534, 65534)
     relay = Relay(open_folder, f"embedded://{queue}", command="receive", user="nobody", smtp_threads=1)
-    relay.python, relay.environment = python_for_everybody()
+    relay.python, relay.environment = world_readable_python()
     start(programs, relay)
     relay.wait_ready()
     assert relay.process is not None
@@ -145,22 +144,22 @@ def test_the_user_is_dropped_to_and_ports_survive_a_worker(programs: ExitStack, 
     wait_until(lambda: pid not in relay.worker_pids("receive") and relay.greeting().startswith("220"), "a new worker")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
-def test_a_run_directory_with_files_of_another_user_ends_the_instance(programs: ExitStack, open_folder: Path) -> None:
-    """What the user may not open is named, without a traceback, and the exit status is 77: a restart would not help."""
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch users")
+def test_unreadable_run_directory_file_exits_77_with_clear_error(programs: ExitStack, open_folder: Path) -> None:
+    """The error names the file, without a traceback. Status 77 means that a restart would not help."""
     slots = open_folder / "instance" / "slots"
     slots.parent.mkdir()
     slots.touch(0o600)
     relay = Relay(open_folder, "amqp://127.0.0.1:1/", command="receive", user="nobody", smtp_threads=1)
-    relay.python, relay.environment = python_for_everybody()
+    relay.python, relay.environment = world_readable_python()
     start(programs, relay)
     assert relay.wait() == 77
     assert f"mtaq: {slots}: Permission denied" in relay.log.read_text()
     assert "Traceback" not in relay.log.read_text()
 
 
-def python_for_everybody() -> tuple[list[str], dict[str, str]]:
-    """Return an interpreter that other users can run too, and the environment in which it finds our packages."""
+def world_readable_python() -> tuple[list[str], dict[str, str]]:
+    """Return an interpreter that other users can run, and the environment that it needs to find our packages."""
     if all(parent.stat().st_mode & 0o005 == 0o005 for parent in Path(sys.executable).resolve().parents):
         return [sys.executable], {}
     system = f"/usr/bin/python{sys.version_info.major}.{sys.version_info.minor}"

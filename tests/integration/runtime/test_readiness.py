@@ -38,7 +38,7 @@ def wait_until_stalled(relay):
     return {problem["rule"]: problem["text"] for problem in status["problems"]}
 
 
-def test_frozen_worker_is_not_ready(relay):
+def test_relay_is_not_ready_while_worker_is_frozen(relay):
     relay.start()
     relay.wait_ready()
     [pid] = relay.worker_pids("deliver")
@@ -50,7 +50,7 @@ def test_frozen_worker_is_not_ready(relay):
     relay.wait_ready()
 
 
-def test_host_without_a_share_of_the_limits_is_not_ready(relay, postgresql):
+def test_host_is_not_ready_while_it_cannot_get_its_share_of_cluster_limits(relay, postgresql):
     address = relay.options["database-address"] = postgresql.create_database()
     with psycopg.connect(address, autocommit=True) as admin:
         admin.execute("CREATE TABLE mtaq_limit_shares (unusable int)")
@@ -71,7 +71,7 @@ def test_host_whose_outbox_was_deleted_is_not_ready(relay, rabbitmq):
     assert "away broker" not in problems
 
 
-async def test_consumer_with_a_full_window_and_no_progress_has_stalled(rabbitmq, monkeypatch):
+async def test_consumer_with_full_prefetch_window_and_no_acks_is_reported_as_stalled(rabbitmq, monkeypatch):
     monkeypatch.setattr("mtaq.broker.rabbitmq.consume.STALL_AFTER_S", 0.0)
     broker, queue = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address))), unique_name("queue")
     await broker.start()

@@ -1,4 +1,4 @@
-"""No password, as it is or as it is sent, is found in what back ends of logins raise, tell, log or look like."""
+"""Authentication backends keep passwords out of their exceptions, logs and reprs."""
 
 from __future__ import annotations
 
@@ -23,8 +23,6 @@ SECRETS = (PASSWORD, "shared-with-radius", base64.b64encode(f"ada:{PASSWORD}".en
 
 
 class EchoDatagrams(asyncio.DatagramProtocol):
-    """Says what it hears."""
-
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
 
@@ -33,8 +31,8 @@ class EchoDatagrams(asyncio.DatagramProtocol):
 
 
 @asynccontextmanager
-async def echoing() -> AsyncIterator[int]:
-    """Run servers on one port of TCP and UDP that answer with what they were asked, the password in it."""
+async def echo_servers() -> AsyncIterator[int]:
+    """Run TCP and UDP servers on one port that echo each request, including its password."""
 
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         data = await reader.read(65_536)
@@ -51,7 +49,7 @@ async def echoing() -> AsyncIterator[int]:
         transport.close()
 
 
-FORMS = [
+BACKEND_URLS = [
     f"hardcoded://ada:{PASSWORD}",
     "ldap://127.0.0.1:{port}/dc=x",
     "ldaps://127.0.0.1:{port}/dc=x",
@@ -64,22 +62,24 @@ FORMS = [
 ]
 
 
-@pytest.mark.parametrize("form", FORMS, ids=lambda form: form.partition(":")[0])
-@pytest.mark.parametrize("is_there", [True, False], ids=["echo", "down"])
-async def test_no_password_is_told(form: str, is_there: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Whatever a server answers, even the password itself, no word of it comes back, not at any level of any log."""
+@pytest.mark.parametrize("form", BACKEND_URLS, ids=lambda form: form.partition(":")[0])
+@pytest.mark.parametrize("is_echoing", [True, False], ids=["echo", "down"])
+async def test_auth_backend_errors_logs_and_reprs_contain_no_password(
+    form: str, is_echoing: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """This holds at debug level too, and even if the server echoes the password back."""
     caplog.set_level(logging.DEBUG)
     asyncio.get_running_loop().set_debug(True)
     (tmp_path / "login").write_text("#!/bin/sh\ncat; cat >&2; kill -9 $$\n")
     (tmp_path / "login").chmod(0o755)
-    told: list[str] = []
-    async with echoing() as port:
-        text = form.format(port=port if is_there else free_port(), directory=tmp_path)
+    output: list[str] = []
+    async with echo_servers() as port:
+        text = form.format(port=port if is_echoing else free_port(), directory=tmp_path)
         parsed = parse_auth_backends(text)
         authenticator = build_authenticator(
             parsed,
             clock=lambda: 0.0,
-            on_unavailable=lambda *what: told.extend(what),
+            on_unavailable=lambda *details: output.extend(details),
             scram_secret=b"",
             timeout_s=0.5,
         )
@@ -89,10 +89,10 @@ async def test_no_password_is_told(form: str, is_there: bool, tmp_path: Path, ca
             async with asyncio.timeout(0.5):
                 await backend.check("ada", PASSWORD, "192.0.2.1")
         except OSError as error:
-            told += traceback.format_exception(error)
-        told += [repr(thing) for thing in (parsed, authenticator, authenticator.backends, backend, backend.name)]
+            output += traceback.format_exception(error)
+        output += [repr(value) for value in (parsed, authenticator, authenticator.backends, backend, backend.name)]
         await authenticator.close()
     assert (verdict is AuthVerdict.ACCEPTED) is form.startswith("hardcoded")
     for secret in SECRETS:
-        assert secret not in "\n".join(told)
+        assert secret not in "\n".join(output)
         assert secret not in caplog.text

@@ -1,4 +1,4 @@
-"""The forms of ``smtp-auth`` against the real servers: slapd, freeradius, PAM, a web server; and none, and bad ones."""
+"""``smtp-auth`` backends against slapd, FreeRADIUS, PAM and a web server, and against unavailable or broken servers."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ ACCEPTED, REFUSED, UNAVAILABLE = AuthVerdict.ACCEPTED, AuthVerdict.REFUSED, Auth
 
 @pytest.fixture(scope="module")
 def authority() -> trustme.CA:
-    """Who signs the servers' certificates."""
+    """The CA that issues the servers' certificates."""
     return trustme.CA()
 
 
 @pytest.fixture(scope="module")
-def trusting(authority: trustme.CA) -> ssl.SSLContext:
-    """A client's context that knows that authority."""
+def client_context(authority: trustme.CA) -> ssl.SSLContext:
+    """A client TLS context that trusts the test CA."""
     context = ssl.create_default_context()
     authority.configure_trust(context)
     return context
@@ -52,35 +52,35 @@ def trusting(authority: trustme.CA) -> ssl.SSLContext:
 
 @pytest.fixture
 def reasons() -> list[str]:
-    """Why somebody could not be asked."""
+    """Collects the reasons why backends were unavailable."""
     return []
 
 
 @pytest.fixture
-async def ask(reasons: list[str], trusting: ssl.SSLContext) -> AsyncIterator[Ask]:
-    """Ask a ``smtp-auth`` for a login."""
-    made: list[Authenticator] = []
+async def authenticate(reasons: list[str], client_context: ssl.SSLContext) -> AsyncIterator[Authenticate]:
+    """A function that checks credentials against an ``smtp-auth`` value."""
+    authenticators: list[Authenticator] = []
 
-    async def check(forms: str, user: str, password: str = PASSWORD, *, timeout_s: float = 10.0) -> AuthVerdict:
+    async def check(backend_urls: str, user: str, password: str = PASSWORD, *, timeout_s: float = 10.0) -> AuthVerdict:
         authenticator = build_authenticator(
-            parse_auth_backends(forms), clock=lambda: 0.0,
-            on_unavailable=lambda form, reason: reasons.append(f"{form}: {reason}"), scram_secret=b"",
-            timeout_s=timeout_s, verify=trusting,
+            parse_auth_backends(backend_urls), clock=lambda: 0.0,
+            on_unavailable=lambda backend_url, reason: reasons.append(f"{backend_url}: {reason}"), scram_secret=b"",
+            timeout_s=timeout_s, verify=client_context,
         )  # fmt: skip
-        made.append(authenticator)
+        authenticators.append(authenticator)
         return await authenticator.check(user, password, client_ip="192.0.2.1")
 
     yield check
-    for authenticator in made:
+    for authenticator in authenticators:
         await authenticator.close()
 
 
-Ask = Callable[..., "asyncio.Future[AuthVerdict]"]
+Authenticate = Callable[..., "asyncio.Future[AuthVerdict]"]
 
 
 @pytest.fixture(scope="module")
 def slapd(tmp_path_factory: pytest.TempPathFactory, authority: trustme.CA) -> Iterator[LdapServer]:
-    """A directory with Ada, somebody with an odd name, and a guest one level below."""
+    """An LDAP directory with ``ada``, a user with special characters in the name, and ``guest`` in a nested OU."""
     directory = tmp_path_factory.mktemp("slapd")
     certificate = authority.issue_cert("127.0.0.1")
     certificate.cert_chain_pems[0].write_to_path(directory / "tls.pem")
@@ -100,10 +100,11 @@ class TestLdap:
     """``ldap://`` and ``ldaps://``, against slapd."""
 
     @pytest.mark.parametrize("user", ["ada", ODD_NAME])
-    async def test_the_right_password(self, slapd: LdapServer, ask: Ask, user: str) -> None:
-        """A user of the directory is accepted, in clear and under TLS, whatever its name is made of."""
-        assert await ask(f"ldap://127.0.0.1:{slapd.port}/{BASE_DN}", user) is ACCEPTED
-        assert await ask(f"ldaps://127.0.0.1:{slapd.tls_port}/{BASE_DN}", user) is ACCEPTED
+    async def test_correct_password_is_accepted_over_ldap_and_ldaps(
+        self, slapd: LdapServer, authenticate: Authenticate, user: str
+    ) -> None:
+        assert await authenticate(f"ldap://127.0.0.1:{slapd.port}/{BASE_DN}", user) is ACCEPTED
+        assert await authenticate(f"ldaps://127.0.0.1:{slapd.tls_port}/{BASE_DN}", user) is ACCEPTED
 
     @pytest.mark.parametrize(
         ("user", "password"),
@@ -122,26 +123,28 @@ class TestLdap:
             ("\\61da\\", PASSWORD),
         ],
     )
-    async def test_no_password_and_tricks_with_names(
-        self, slapd: LdapServer, ask: Ask, user: str, password: str, reasons: list[str]
+    async def test_ldap_rejects_wrong_or_empty_password_and_dn_injection(
+        self, slapd: LdapServer, authenticate: Authenticate, user: str, password: str, reasons: list[str]
     ) -> None:
-        """A wrong password, none, and names that mean something in a DN or filter are refused by a plain no."""
-        assert await ask(f"ldap://127.0.0.1:{slapd.port}/{BASE_DN}", user, password) is REFUSED
+        assert await authenticate(f"ldap://127.0.0.1:{slapd.port}/{BASE_DN}", user, password) is REFUSED
         assert reasons == []
 
-    async def test_the_guest_exists(self, slapd: LdapServer, ask: Ask) -> None:
-        """Whom the injected name was to reach could log in where the operator allows it."""
-        assert await ask(f"ldap://127.0.0.1:{slapd.port}/ou=guests,{BASE_DN}", "guest") is ACCEPTED
+    async def test_ldap_user_in_nested_ou_is_accepted_when_base_dn_includes_it(
+        self, slapd: LdapServer, authenticate: Authenticate
+    ) -> None:
+        """This shows that the target of the DN injection test exists."""
+        assert await authenticate(f"ldap://127.0.0.1:{slapd.port}/ou=guests,{BASE_DN}", "guest") is ACCEPTED
 
-    async def test_the_certificate_is_verified(self, slapd: LdapServer, ask: Ask, reasons: list[str]) -> None:
-        """A directory whose certificate does not name it is not asked."""
-        assert await ask(f"ldaps://localhost:{slapd.tls_port}/{BASE_DN}", "ada") is UNAVAILABLE
+    async def test_ldaps_server_with_wrong_certificate_name_is_unavailable(
+        self, slapd: LdapServer, authenticate: Authenticate, reasons: list[str]
+    ) -> None:
+        assert await authenticate(f"ldaps://localhost:{slapd.tls_port}/{BASE_DN}", "ada") is UNAVAILABLE
         assert "certificate" in reasons[0].lower()
 
 
 @pytest.fixture(scope="module")
 def freeradius(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """The port of a server that knows Ada."""
+    """The port of a RADIUS server with the user ``ada``."""
     with running_freeradius(tmp_path_factory.mktemp("radius"), secret=SECRET, users=("ada",)) as port:
         yield port
 
@@ -161,25 +164,27 @@ class TestRadius:
             ("ada", "x" * 129, REFUSED),
         ],
     )
-    async def test_the_server_decides(
-        self, freeradius: int, ask: Ask, user: str, password: str, verdict: AuthVerdict
+    async def test_radius_accepts_only_correct_credentials(
+        self, freeradius: int, authenticate: Authenticate, user: str, password: str, verdict: AuthVerdict
     ) -> None:
-        """It accepts who has the right password and nobody else."""
-        assert await ask(f"radius://mtaq:{SECRET}@127.0.0.1:{freeradius}", user, password) is verdict
+        assert await authenticate(f"radius://mtaq:{SECRET}@127.0.0.1:{freeradius}", user, password) is verdict
 
-    async def test_another_secret(self, freeradius: int, ask: Ask) -> None:
-        """A server with another secret does not answer, and nobody logs in."""
-        assert await ask(f"radius://mtaq:other@127.0.0.1:{freeradius}", "ada", timeout_s=1.0) is UNAVAILABLE
+    async def test_radius_backend_with_wrong_shared_secret_is_unavailable(
+        self, freeradius: int, authenticate: Authenticate
+    ) -> None:
+        assert await authenticate(f"radius://mtaq:other@127.0.0.1:{freeradius}", "ada", timeout_s=1.0) is UNAVAILABLE
 
-    async def test_a_server_that_does_not_sign(self, tmp_path: Path, ask: Ask) -> None:
-        """Whose replies have no Message-Authenticator is not believed: anybody on the way could have said yes."""
+    async def test_radius_reply_without_message_authenticator_is_not_trusted(
+        self, tmp_path: Path, authenticate: Authenticate
+    ) -> None:
+        """An on-path attacker could have forged it."""
         with running_freeradius(tmp_path, secret=SECRET, users=("ada",), signing=False) as port:
-            assert await ask(f"radius://mtaq:{SECRET}@127.0.0.1:{port}", "ada", timeout_s=1.0) is UNAVAILABLE
+            assert await authenticate(f"radius://mtaq:{SECRET}@127.0.0.1:{port}", "ada", timeout_s=1.0) is UNAVAILABLE
 
 
 @pytest.fixture(scope="module")
 def account() -> Iterator[str]:
-    """An account of this system."""
+    """A temporary system account."""
     with system_account() as user:
         yield user
 
@@ -187,25 +192,26 @@ def account() -> Iterator[str]:
 @pytest.mark.peers
 @pytest.mark.system
 class TestSystemUsers:
-    """``users://``, against PAM and an account made for it."""
+    """``users://``, against PAM and a temporary account."""
 
-    async def test_the_right_password(self, account: str, ask: Ask) -> None:
-        """An account that is listed or matches may log in with its password."""
-        assert await ask(f"users://root,{account}", account) is ACCEPTED
-        assert await ask("users://mtaq*", account) is ACCEPTED
+    async def test_listed_or_matching_system_account_is_accepted(
+        self, account: str, authenticate: Authenticate
+    ) -> None:
+        assert await authenticate(f"users://root,{account}", account) is ACCEPTED
+        assert await authenticate("users://mtaq*", account) is ACCEPTED
 
-    async def test_no(self, account: str, ask: Ask, reasons: list[str]) -> None:
-        """A wrong password, an account that is not listed, and none at all are refused."""
-        assert await ask("users://mtaq*", account, "wrong") is REFUSED
-        assert await ask("users://root,MTAQ*,client*", account) is REFUSED
-        assert await ask("users://*", "no-such-account") is REFUSED
+    async def test_wrong_password_and_unlisted_or_unknown_system_account_are_rejected(
+        self, account: str, authenticate: Authenticate, reasons: list[str]
+    ) -> None:
+        assert await authenticate("users://mtaq*", account, "wrong") is REFUSED
+        assert await authenticate("users://root,MTAQ*,client*", account) is REFUSED
+        assert await authenticate("users://*", "no-such-account") is REFUSED
         assert reasons == []
 
-    async def test_an_expired_account(self, ask: Ask) -> None:
-        """An account that has expired may not log in with its right password."""
+    async def test_expired_system_account_is_rejected(self, authenticate: Authenticate) -> None:
         with system_account() as user:
             subprocess.run(["/usr/sbin/usermod", "--expiredate", "1", user], check=True)
-            assert await ask("users://mtaq*", user) is REFUSED
+            assert await authenticate("users://mtaq*", user) is REFUSED
 
 
 class TestHttp:
@@ -213,20 +219,23 @@ class TestHttp:
 
     @pytest.fixture
     def web(self) -> Iterator[WebServer]:
-        """A web server that knows Ada."""
+        """A web server with the user ``ada``."""
         with running_web_server(("ada",)) as server:
             yield server
 
-    async def test_the_server_decides(self, web: WebServer, ask: Ask) -> None:
-        """200 accepts and 401 refuses; name and password are sent as Basic credentials."""
+    async def test_http_backend_accepts_only_correct_basic_auth_credentials(
+        self, web: WebServer, authenticate: Authenticate
+    ) -> None:
         url = f"http://127.0.0.1:{web.port}/login"
-        assert await ask(url, "ada") is ACCEPTED
-        assert await ask(url, "ada", "wrong") is REFUSED
-        assert await ask(url, "bob") is REFUSED
+        assert await authenticate(url, "ada") is ACCEPTED
+        assert await authenticate(url, "ada", "wrong") is REFUSED
+        assert await authenticate(url, "bob") is REFUSED
 
-    async def test_a_colon_in_the_name(self, web: WebServer, ask: Ask) -> None:
-        """A name with a colon is not sent: it would arrive as another one."""
-        assert await ask(f"http://127.0.0.1:{web.port}/", "ada:x") is REFUSED
+    async def test_http_backend_rejects_username_with_colon_without_request(
+        self, web: WebServer, authenticate: Authenticate
+    ) -> None:
+        """Basic authentication would split the name at the colon."""
+        assert await authenticate(f"http://127.0.0.1:{web.port}/", "ada:x") is REFUSED
         assert web.asked == []
 
     @pytest.mark.parametrize(
@@ -240,63 +249,68 @@ class TestHttp:
             (500, UNAVAILABLE),
         ],
     )
-    async def test_other_answers(self, web: WebServer, ask: Ask, status: int, verdict: AuthVerdict) -> None:
-        """Only 2xx, 401 and 403 are answers; redirects are not followed."""
+    async def test_http_backend_maps_status_code_to_verdict_without_following_redirects(
+        self, web: WebServer, authenticate: Authenticate, status: int, verdict: AuthVerdict
+    ) -> None:
         web.status = status
-        assert await ask(f"http://127.0.0.1:{web.port}/", "ada") is verdict
+        assert await authenticate(f"http://127.0.0.1:{web.port}/", "ada") is verdict
         assert len(web.asked) == 1
 
-    async def test_the_certificate_is_verified(self, authority: trustme.CA, ask: Ask, reasons: list[str]) -> None:
-        """Under TLS the certificate must name the host."""
+    async def test_https_backend_verifies_certificate_hostname(
+        self, authority: trustme.CA, authenticate: Authenticate, reasons: list[str]
+    ) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         authority.issue_cert("localhost").configure_cert(context)
         with running_web_server(("ada",), tls=context) as web:
-            assert await ask(f"https://localhost:{web.port}/", "ada") is ACCEPTED
-            assert await ask(f"https://127.0.0.1:{web.port}/", "ada") is UNAVAILABLE
+            assert await authenticate(f"https://localhost:{web.port}/", "ada") is ACCEPTED
+            assert await authenticate(f"https://127.0.0.1:{web.port}/", "ada") is UNAVAILABLE
             assert "certificate" in reasons[0].lower()
             assert len(web.asked) == 1
 
 
-FORMS = ["ldap://127.0.0.1:{port}/dc=x", "ldaps://127.0.0.1:{port}/dc=x", "http://127.0.0.1:{port}/"]
-UDP = "radius://mtaq:secret@127.0.0.1:{port}"
+TCP_BACKEND_URLS = ["ldap://127.0.0.1:{port}/dc=x", "ldaps://127.0.0.1:{port}/dc=x", "http://127.0.0.1:{port}/"]
+RADIUS_URL = "radius://mtaq:secret@127.0.0.1:{port}"
 
 
-@pytest.mark.parametrize("form", [*FORMS, UDP])
-async def test_nobody_there(form: str, ask: Ask, reasons: list[str]) -> None:
-    """A server that is down is no yes and no no."""
-    assert await ask(form.format(port=free_port()), "ada") is UNAVAILABLE
+@pytest.mark.parametrize("backend_url", [*TCP_BACKEND_URLS, RADIUS_URL])
+async def test_unreachable_auth_backend_is_reported_as_unavailable(
+    backend_url: str, authenticate: Authenticate, reasons: list[str]
+) -> None:
+    assert await authenticate(backend_url.format(port=free_port()), "ada") is UNAVAILABLE
     assert len(reasons) == 1
     assert PASSWORD not in reasons[0]
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("backend_url", TCP_BACKEND_URLS)
 @pytest.mark.parametrize("reply", [None, b"", b"0", b"0\x84\xff\xff\xff\xff", b"HTTP/1.1 200", b"\0" * 100])
-async def test_a_server_that_is_silent_or_stops(form: str, reply: bytes | None, ask: Ask) -> None:
-    """A server that says nothing, half of an answer or nonsense leaves it open, in bounded time."""
-    async with answering(reply) as port:
-        assert await ask(form.format(port=port), "ada", timeout_s=0.5) is UNAVAILABLE
+async def test_silent_or_garbled_tcp_auth_backend_is_unavailable(
+    backend_url: str, reply: bytes | None, authenticate: Authenticate
+) -> None:
+    async with fixed_reply_server(reply) as port:
+        assert await authenticate(backend_url.format(port=port), "ada", timeout_s=0.5) is UNAVAILABLE
 
 
 @pytest.mark.parametrize("reply", [None, b"", b"\x02", b"\x02" * 20, b"\0" * 4000])
-async def test_a_radius_server_that_is_silent_or_talks_nonsense(reply: bytes | None, ask: Ask) -> None:
-    """Datagrams that are no reply leave it open, in bounded time."""
+async def test_silent_or_garbled_radius_server_is_unavailable(reply: bytes | None, authenticate: Authenticate) -> None:
     loop = asyncio.get_running_loop()
-    transport, _ = await loop.create_datagram_endpoint(lambda: Echo(reply), ("127.0.0.1", 0))
+    transport, _ = await loop.create_datagram_endpoint(lambda: FixedReplyProtocol(reply), ("127.0.0.1", 0))
     port = transport.get_extra_info("sockname")[1]
-    assert await ask(UDP.format(port=port), "ada", timeout_s=0.5) is UNAVAILABLE
+    assert await authenticate(RADIUS_URL.format(port=port), "ada", timeout_s=0.5) is UNAVAILABLE
     transport.close()
 
 
-async def test_the_next_form_is_asked(tmp_path: Path, ask: Ask, reasons: list[str]) -> None:
-    """A form that is down leaves the login to the next; when that one refuses, nobody knows."""
-    forms = f"http://127.0.0.1:{free_port()}/ hardcoded://ada:secret"
-    assert await ask(forms, "ada", "secret") is ACCEPTED
-    assert await ask(forms, "ada", "wrong") is UNAVAILABLE
+async def test_next_auth_backend_is_tried_when_first_is_down(
+    tmp_path: Path, authenticate: Authenticate, reasons: list[str]
+) -> None:
+    """If the second backend rejects the login, the verdict is still "unavailable"."""
+    backend_urls = f"http://127.0.0.1:{free_port()}/ hardcoded://ada:secret"
+    assert await authenticate(backend_urls, "ada", "secret") is ACCEPTED
+    assert await authenticate(backend_urls, "ada", "wrong") is UNAVAILABLE
     assert len(reasons) == 2
 
 
-class Echo(asyncio.DatagramProtocol):
-    """Answers every datagram with the same one, or not."""
+class FixedReplyProtocol(asyncio.DatagramProtocol):
+    """Answers every datagram with *reply*, or not at all if it is ``None``."""
 
     def __init__(self, reply: bytes | None) -> None:
         self.reply = reply
@@ -310,7 +324,7 @@ class Echo(asyncio.DatagramProtocol):
 
 
 @asynccontextmanager
-async def answering(reply: bytes | None) -> AsyncIterator[int]:
+async def fixed_reply_server(reply: bytes | None) -> AsyncIterator[int]:
     """Run a server that sends *reply* and closes, or with ``None`` stays silent; yield its port."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -109,7 +109,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         assert relay.events("bug") == []
 
 
-def test_the_envelope_sender_is_checked_at_mail(site: Site) -> None:
+def test_disallowed_envelope_sender_is_rejected_at_mail_from(site: Site) -> None:
     """The null sender stays allowed, and a user without a rule is unrestricted."""
     with site.session("ada") as client:
         assert client.mail("boss@example.com")[0] == 553
@@ -131,17 +131,17 @@ def test_the_envelope_sender_is_checked_at_mail(site: Site) -> None:
     ],
 )
 @pytest.mark.parametrize("body", ["small", "stored\n" * 100_000], ids=["inline", "stored"])
-def test_headers_cannot_bypass_a_rule(site: Site, headers: str, code: int, body: str) -> None:
+def test_from_and_x_mq_headers_cannot_bypass_sender_permissions(site: Site, headers: str, code: int, body: str) -> None:
     """Content that is streamed to the message store is checked too."""
     assert site.send("ada", headers, body) == code
 
 
-def test_a_from_header_cannot_hide_in_the_stored_part(site: Site) -> None:
+def test_from_header_after_huge_header_padding_is_still_rejected(site: Site) -> None:
     """Only the start of a streamed message stays in memory."""
     assert site.send("ada", f"X-Padding: {'x' * 900}\n" * 1000 + "From: boss@example.com") == 550
 
 
-def test_recipients_over_the_quota_are_deferred(site: Site) -> None:
+def test_recipients_over_sender_quota_are_deferred(site: Site) -> None:
     """Abandoned and rejected transactions and duplicate recipients cost nothing."""
     with site.session("limited") as client:
         client.mail("any@example.com")
@@ -184,13 +184,13 @@ def test_concurrent_sessions_cannot_exceed_the_quota(site: Site) -> None:
         {"key": "uploaded.eml"},
     ],
 )
-def test_a_token_cannot_bypass_its_rule(site: Site, message: dict[str, Any]) -> None:
+def test_api_token_cannot_bypass_sender_permissions(site: Site, message: dict[str, Any]) -> None:
     """The API checks the message as it will be sent."""
     assert site.inject("shop", message) == 403
     assert site.inject("free", message, "?dry_run=true") == 202
 
 
-def test_an_allowed_template_is_delivered(site: Site) -> None:
+def test_api_template_with_allowed_sender_is_delivered(site: Site) -> None:
     """Checking a message changes neither its From header nor its other header edits."""
     message = {"mime": {"from": "Zoë <{$who}@example.com>", "subject": "pinned", "text": "x"}, "data": {"who": "ada"}}
     message |= {"headers": {"replace": {"X-Kept": "yes"}}}
@@ -200,14 +200,13 @@ def test_an_allowed_template_is_delivered(site: Site) -> None:
     assert (delivered.get_all("From"), delivered["X-Kept"]) == (["Zoë <ada@example.com>"], "yes")
 
 
-def test_a_token_over_its_quota_gets_429(site: Site) -> None:
+def test_api_token_over_quota_gets_429(site: Site) -> None:
     """Dry runs are checked but not charged."""
     queries = ("?dry_run=true", "", "", "", "?dry_run=true")
     assert [site.inject("metered", {"mime": {"text": "x"}}, query) for query in queries] == [202, 202, 202, 429, 429]
 
 
-def test_commands(site: Site) -> None:
-    """``test`` reports through its exit status, and ``add`` needs one account."""
+def test_sender_test_reports_by_exit_status_and_sender_add_requires_account(site: Site) -> None:
     assert site.command("test", "--user", "ada", "ada@example.com").returncode == 0
     assert site.command("test", "--token", "shop", "boss@example.com").returncode == 1
     assert site.command("add", "--per-day", "1").returncode == 64

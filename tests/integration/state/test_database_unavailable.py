@@ -15,7 +15,7 @@ from tests.support.ports import free_port
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 
-def test_health_and_status_name_the_database(tmp_path: Path) -> None:
+def test_health_and_status_report_database_outage_not_broker_outage(tmp_path: Path) -> None:
     database = f"postgresql://mtaq@127.0.0.1:{free_port()}/mtaq"
     relay = Relay(tmp_path, f"embedded://{tmp_path}/queue", smtp_threads=1, database_address=database)
     config = ("--config", str(relay.configuration))

@@ -1,4 +1,4 @@
-"""The runtime state on real databases: who sees what, and what happens while a database is away."""
+"""The rule database on SQLite and PostgreSQL: storage, propagation between processes, migrations and outages."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ ANN = Address("ann", "example.com")
 
 
 class Clock:
-    """A time of day that the test moves."""
+    """A manually advanced wall clock."""
 
     def __init__(self) -> None:
         self.now = START
@@ -51,7 +51,7 @@ class Clock:
 
 
 class Lines:
-    """A log in memory."""
+    """An in-memory event log."""
 
     def __init__(self) -> None:
         self.records: list[Record] = []
@@ -75,7 +75,7 @@ on_sqlite = pytest.mark.parametrize("address", ["sqlite"], indirect=True)
 
 @pytest.fixture
 def database(address: str) -> Iterator[Database]:
-    """The operator's way to the database."""
+    """A direct connection to the database, as the CLI would use."""
     opened = Database(address)
     opened.open()
     yield opened
@@ -97,7 +97,7 @@ Open = Callable[..., State]
 
 @pytest.fixture
 async def build(address: str, clock: Clock, lines: Lines) -> AsyncIterator[Open]:
-    """Builds states on the same database, as several processes would, and stops them at the end."""
+    """Builds ``State`` objects that share one database, as several processes would."""
     async with contextlib.AsyncExitStack() as stack:
 
         def build(address: str = address, **options: object) -> State:
@@ -142,18 +142,16 @@ def source(ip: str, name: str) -> Source:
     return Source(ip=ip, ehlo_name=name, created_at=START)
 
 
-def test_what_is_written_is_read(database):
-    """Every entry comes back as it went in."""
+def test_stored_rules_are_read_back_unchanged(database):
     addresses = [local("ann@example.com", "the first"), local("*@bücher.example")]
     blocks = [block("192.0.2.0/24", reason="größer"), block("2001:db8::/64", duration_s=60, automatic=True)]
     database.put([*addresses, *blocks, source("192.0.2.1", "mail.example.com")], now=START)
-    assert sorted(database.list_rules("local_addresses"), key=lambda entry: entry.kind) == addresses
-    assert sorted(database.list_rules("blocks"), key=lambda entry: entry.network) == blocks
+    assert sorted(database.list_rules("local_addresses"), key=lambda rule: rule.kind) == addresses
+    assert sorted(database.list_rules("blocks"), key=lambda rule: rule.network) == blocks
     assert database.list_rules("sources") == [source("192.0.2.1", "mail.example.com")]
 
 
-def test_only_what_changed_is_read(database):
-    """A table whose counter is known is not read again."""
+def test_read_returns_only_tables_whose_version_changed(database):
     before, _ = database.read()
     database.put([source("192.0.2.1", "mail.example.com")], now=START)
     versions, contents = database.read(known_versions=before)
@@ -161,8 +159,7 @@ def test_only_what_changed_is_read(database):
     assert database.read(known_versions=versions) == (versions, {})
 
 
-def test_local_addresses(database):
-    """Adding twice changes the comment; removing tells what was there."""
+def test_adding_existing_local_address_updates_comment_and_remove_returns_deleted_ids(database):
     assert database.put([local("ann@example.com")], now=START) == [local("ann@example.com")]
     changed = [local("ann@example.com", "new"), local("b@example.com")]
     assert database.put(changed, now=START) == [local("b@example.com")]
@@ -171,8 +168,7 @@ def test_local_addresses(database):
     assert database.list_rules("local_addresses") == [local("ann@example.com", "new")]
 
 
-def test_sources(database):
-    """An address has one name, the last one given."""
+def test_setting_source_ip_again_replaces_its_ehlo_name(database):
     for name in ("a.example", "b.example"):
         database.put([source("192.0.2.1", name)], now=START)
     assert database.list_rules("sources") == [source("192.0.2.1", "b.example")]
@@ -180,7 +176,7 @@ def test_sources(database):
     assert database.list_rules("sources") == []
 
 
-def test_source_proxy_is_stored_and_replaced(database):
+def test_source_ip_proxy_settings_are_stored_replaced_and_removed(database):
     plain = source("192.0.2.1", "a.example")
     proxied = replace(plain, proxy="proxy.example:1080", username="mtaq", password="secret")
     for rule in (proxied, replace(proxied, password="changed"), plain, proxied):
@@ -204,15 +200,13 @@ def test_source_proxy_is_stored_and_replaced(database):
         (block("192.0.2.1/32", duration_s=90), block("192.0.2.1/32", duration_s=60, automatic=True), "there"),
     ],
 )
-def test_an_automatic_entry_only_prolongs(database, there, new, kept):
-    """An operator's entry replaces any other; an automatic one never shortens what is there."""
+def test_automatic_block_only_extends_existing_block_while_manual_block_replaces_it(database, there, new, kept):
     database.put([there], now=START)
     database.put([new], now=START)
     assert database.list_rules("blocks") == [new if kept == "new" else there]
 
 
-def test_ended_entries_are_cleared_away(database):
-    """What has ended goes with the next change, and is not there for whoever wants to remove it."""
+def test_expired_blocks_are_purged_on_next_write(database):
     database.put([block("192.0.2.1/32", duration_s=60), block("192.0.2.2/32")], now=START)
     later = START + timedelta(seconds=60)
     assert database.remove("blocks", ["192.0.2.1/32"], now=later) == []
@@ -220,21 +214,19 @@ def test_ended_entries_are_cleared_away(database):
     assert database.list_rules("blocks") == []
 
 
-def test_automatic_entries_are_bounded(database):
-    """However many strangers misbehave, the list does not grow without end, and operators' entries stay."""
-    ours = [block(f"192.0.2.{number}/32", duration_s=1) for number in range(3)]
-    many = [
+def test_automatic_blocks_are_capped_without_evicting_manual_ones(database):
+    manual = [block(f"192.0.2.{number}/32", duration_s=1) for number in range(3)]
+    automatic = [
         block(f"10.{number // 65536}.{number // 256 % 256}.{number % 256}/32", duration_s=600 + number, automatic=True)
         for number in range(MAX_AUTOMATIC_RULES + 5)
     ]
-    database.put([*ours, *many], now=START)
+    database.put([*manual, *automatic], now=START)
     blocks = database.list_rules("blocks")
     assert len(blocks) == MAX_AUTOMATIC_RULES + 3
-    assert {entry.network for entry in (*ours, *many[5:])} == {entry.network for entry in blocks}
+    assert {rule.network for rule in (*manual, *automatic[5:])} == {rule.network for rule in blocks}
 
 
-async def test_changes_arrive(state, database):
-    """What an operator changes is in force in running processes, without their being told."""
+async def test_running_process_picks_up_rule_changes_by_polling(state, database):
     database.put([local("ann@example.com")], now=START)
     database.put([block("192.0.2.0/24", reason="spam")], now=START)
     database.put([source("2001:db8::1", "mail.example.com")], now=START)
@@ -247,8 +239,7 @@ async def test_changes_arrive(state, database):
     await wait_until(lambda: not state.is_local(ANN))
 
 
-async def test_a_notice_is_quicker(build, database):
-    """A process that is told looks at once, however rarely it looks by itself."""
+async def test_change_notification_reloads_rules_without_waiting_for_poll(build, database):
     state = build(poll_s=1000)
     await state.start()
     database.put([local("ann@example.com")], now=START)
@@ -256,8 +247,7 @@ async def test_a_notice_is_quicker(build, database):
     await wait_until(lambda: state.is_local(ANN))
 
 
-async def test_an_automatic_entry(state, build, clock, lines):
-    """A worker's entry holds for it at once, for the others soon, and for nobody once it has ended."""
+async def test_automatic_block_applies_locally_reaches_other_processes_and_expires(state, build, clock, lines):
     other = build()
     await other.start()
     await state.add_block("192.0.2.1", reason="5 failed logins", duration_s=600)
@@ -270,8 +260,7 @@ async def test_an_automatic_entry(state, build, clock, lines):
     assert other.find_block("192.0.2.1") is None
 
 
-async def test_others_are_told(build, database):
-    """What a worker added is announced once it is written; a broker that is away does no harm."""
+async def test_automatic_block_is_broadcast_after_saving_and_survives_broker_error(build, database):
     announced: list[list[Block]] = []
 
     async def announce(body: bytes) -> None:
@@ -282,23 +271,24 @@ async def test_others_are_told(build, database):
     await state.start()
     await state.add_block("192.0.2.1", reason="", duration_s=600)
     await wait_until(lambda: bool(announced))
-    assert [entry.network for entry in announced[0]] == ["192.0.2.1/32"]
+    assert [rule.network for rule in announced[0]] == ["192.0.2.1/32"]
     await state.add_block("192.0.2.2", reason="", duration_s=600)
     await wait_until(lambda: len(announced) == 2)
 
 
-async def test_everything_is_read_again(build, database):
-    """A change that did not touch the counters is found when the time to live is over."""
+async def test_direct_sql_change_is_picked_up_after_cache_ttl(build, database):
     state = build(ttl_s=0.5)
     await state.start()
-    with database.transaction(writes=True) as hand:
-        hand.execute(text("INSERT INTO mtaq_sources VALUES ('192.0.2.1', 'a.example', '2026-03-01 12:00:00')"))
+    with database.transaction(writes=True) as raw_connection:
+        raw_connection.execute(
+            text("INSERT INTO mtaq_sources VALUES ('192.0.2.1', 'a.example', '2026-03-01 12:00:00')")
+        )
     await wait_until(lambda: state.ehlo_name("192.0.2.1") == "a.example")
 
 
 @on_sqlite
-async def test_the_file_is_taken_away(state, database, lines, tmp_path, clock):
-    """Without its database a process goes on with what it knew, says so once, and catches up afterwards."""
+async def test_cached_rules_stay_in_effect_while_sqlite_file_is_missing(state, database, lines, tmp_path, clock):
+    """The outage is logged once, and blocks added meanwhile are saved afterwards."""
     database.put([local("ann@example.com")], now=START)
     await wait_until(lambda: state.is_local(ANN))
     path = tmp_path / "state.db"
@@ -312,13 +302,12 @@ async def test_the_file_is_taken_away(state, database, lines, tmp_path, clock):
     (tmp_path / "away.db").rename(path)
     await wait_until(lambda: bool(lines.named("state.restored")))
     assert len(lines.named("state.lost")) == 1
-    assert [entry.network for entry in database.list_rules("blocks")] == ["192.0.2.1/32"]
+    assert [rule.network for rule in database.list_rules("blocks")] == ["192.0.2.1/32"]
     assert lines.named("bug") == []
 
 
 @on_sqlite
-async def test_another_file_in_its_place(state, address, tmp_path):
-    """A backup that was put in the place of the file is what counts from then on."""
+async def test_rules_are_reloaded_when_sqlite_file_is_replaced(state, address, tmp_path):
     other = Database(f"sqlite://{tmp_path}/backup.db")
     other.open()
     other.put([local("ann@example.com")], now=START)
@@ -327,15 +316,13 @@ async def test_another_file_in_its_place(state, address, tmp_path):
     await wait_until(lambda: state.is_local(ANN))
 
 
-async def test_what_is_not_written_at_the_end(state, database):
-    """An entry made a moment before the end is written."""
+async def test_pending_block_is_saved_on_shutdown(state, database):
     await state.add_block("192.0.2.1", reason="x", duration_s=600)
     await state.stop()
-    assert [entry.network for entry in database.list_rules("blocks")] == ["192.0.2.1/32"]
+    assert [rule.network for rule in database.list_rules("blocks")] == ["192.0.2.1/32"]
 
 
-def test_older_formats_are_migrated(address):
-    """A database of an older program is brought up to date, with what is in it."""
+def test_older_database_is_migrated_with_its_data_and_newer_one_is_rejected(address):
     old = Database(address)
     old.open()
     old.put([source("192.0.2.1", "a.example")], now=START)
@@ -350,19 +337,17 @@ def test_older_formats_are_migrated(address):
         Database(address).open()
 
 
-def test_a_migration_that_fails_changes_nothing(address):
-    """Half a migration is none: the older program still understands the database."""
+def test_failed_migration_is_rolled_back(address):
     Database(address).open()
     broken = Database(address, migrations=[*MIGRATIONS, ("CREATE TABLE mtaq_half (a TEXT)", "no SQL at all")])
     with pytest.raises(ConfigError, match="cannot be used"):
         broken.open()
-    again = Database(address)
-    again.open()
-    again.close()
+    reopened = Database(address)
+    reopened.open()
+    reopened.close()
 
 
-async def test_many_start_at_once(address):
-    """Processes that start together on a new database all find it made."""
+async def test_concurrent_first_opens_of_new_database_all_succeed(address):
     databases = [Database(address) for _ in range(8)]
     await asyncio.gather(*(asyncio.to_thread(each.open) for each in databases))
     for each in databases:
@@ -370,8 +355,7 @@ async def test_many_start_at_once(address):
         each.close()
 
 
-async def test_writers_do_not_lose_each_others_changes(address):
-    """Processes that write at the same time all succeed, and every change is counted."""
+async def test_concurrent_writers_lose_no_changes(address):
     databases = [Database(address) for _ in range(4)]
     for each in databases:
         each.open()
@@ -387,40 +371,36 @@ async def test_writers_do_not_lose_each_others_changes(address):
         each.close()
 
 
-def test_a_file_that_is_no_database(tmp_path):
-    """A file with something else in it is a mistake of the configuration, and stays as it is."""
+def test_non_database_file_is_config_error_and_left_untouched(tmp_path):
     (tmp_path / "state.db").write_text("My diary. " * 500)
     with pytest.raises(ConfigError, match="database-address"):
         Database(f"sqlite://{tmp_path}/state.db").open()
     assert (tmp_path / "state.db").read_text().startswith("My diary.")
 
 
-def test_a_folder_that_is_not_there(tmp_path):
-    """A file that cannot be made is a mistake of the configuration."""
+def test_missing_database_directory_is_config_error(tmp_path):
     with pytest.raises(ConfigError, match="No such file"):
         Database(f"sqlite://{tmp_path}/missing/state.db").open()
 
 
 @on_sqlite
-def test_a_locked_database_may_pass(database, address, tmp_path, monkeypatch):
-    """A lock that somebody holds is a failure that may pass, not a mistake."""
+def test_locked_sqlite_database_is_transient_error(database, address, tmp_path, monkeypatch):
     monkeypatch.setattr("mtaq.state.engine.CONNECT_TIMEOUT_S", 0.1)
-    with contextlib.closing(sqlite3.connect(tmp_path / "state.db", isolation_level=None)) as hand:
-        hand.execute("BEGIN EXCLUSIVE")
+    with contextlib.closing(sqlite3.connect(tmp_path / "state.db", isolation_level=None)) as raw_connection:
+        raw_connection.execute("BEGIN EXCLUSIVE")
         with pytest.raises(StateUnavailable, match="locked"):
             Database(address).open()
 
 
-def test_permissions(tmp_path):
-    """The file can be read by its owner alone, whatever the umask; made by root it belongs to the folder's owner."""
+def test_sqlite_file_is_private_and_belongs_to_directory_owner(tmp_path):
     old = os.umask(0)
     try:
         if os.geteuid() == 0:
             os.chown(tmp_path, 12345, 12345)
-        made = Database(f"sqlite://{tmp_path}/state.db")
-        made.open()
-        made.put([source("192.0.2.1", "a.example")], now=START)
-        made.close()
+        database = Database(f"sqlite://{tmp_path}/state.db")
+        database.open()
+        database.put([source("192.0.2.1", "a.example")], now=START)
+        database.close()
     finally:
         os.umask(old)
     found = (tmp_path / "state.db").stat()
@@ -430,8 +410,7 @@ def test_permissions(tmp_path):
 
 
 @on_sqlite
-async def test_a_newer_program_changes_the_format(state, address, database, lines):
-    """A process whose database is migrated under its feet goes on with what it can read."""
+async def test_running_process_keeps_working_after_newer_release_migrates_database(state, address, database, lines):
     newer = Database(address, migrations=[*MIGRATIONS, ("ALTER TABLE mtaq_sources ADD COLUMN pool TEXT",)])
     newer.open()
     newer.put([source("192.0.2.1", "a.example")], now=START)
@@ -441,8 +420,7 @@ async def test_a_newer_program_changes_the_format(state, address, database, line
 
 
 @on_sqlite
-async def test_rubbish_in_its_place(state, database, lines, tmp_path):
-    """A file that is no database any more is told as a loss; what was known stays."""
+async def test_cached_rules_stay_in_effect_when_sqlite_file_is_corrupted(state, database, lines, tmp_path):
     database.put([source("192.0.2.1", "a.example")], now=START)
     await wait_until(lambda: state.ehlo_name("192.0.2.1") == "a.example")
     (tmp_path / "rubbish").write_text("rubbish " * 1000)
@@ -453,8 +431,7 @@ async def test_rubbish_in_its_place(state, database, lines, tmp_path):
 
 
 @on_sqlite
-async def test_a_database_that_hangs(state, database, lines, monkeypatch):
-    """Work that does not come back is left alone, and a new connection takes its place."""
+async def test_hung_database_call_times_out_and_reconnects(state, database, lines, monkeypatch):
     monkeypatch.setattr("mtaq.state.state.CALL_TIMEOUT_S", 0.2)
     released = threading.Event()
     read = Database.read
@@ -483,8 +460,8 @@ def own_server() -> Iterator[PostgresServer]:
 
 @pytest.mark.peers
 @on_sqlite
-async def test_the_server_goes_and_comes(own_server, build, lines):
-    """While PostgreSQL is away what was known stays, told once; entries made meanwhile are written afterwards."""
+async def test_cached_rules_stay_in_effect_during_postgresql_outage(own_server, build, lines):
+    """The outage is logged once, and blocks added meanwhile are saved afterwards."""
     address = own_server.create_database()
     operator = Database(address)
     operator.open()
@@ -499,14 +476,13 @@ async def test_the_server_goes_and_comes(own_server, build, lines):
     await asyncio.to_thread(own_server.start)
     await wait_until(lambda: bool(lines.named("state.restored")))
     assert len(lines.named("state.lost")) == 1
-    assert [entry.network for entry in operator.list_rules("blocks")] == ["192.0.2.1/32"]
+    assert [rule.network for rule in operator.list_rules("blocks")] == ["192.0.2.1/32"]
     operator.close()
 
 
 @pytest.mark.peers
 @on_sqlite
-async def test_the_server_comes_late(own_server, build, lines):
-    """A process that starts before its PostgreSQL waits for it, and says so once, without the password."""
+async def test_startup_waits_for_postgresql_and_logs_outage_once_without_password(own_server, build, lines):
     address = own_server.create_database()
     own_server.stop()
     state = build(address)
@@ -521,8 +497,7 @@ async def test_the_server_comes_late(own_server, build, lines):
 
 @pytest.mark.peers
 @on_sqlite
-async def test_starting_is_given_up(postgresql, build):
-    """A process that waits for its PostgreSQL can be stopped."""
+async def test_startup_can_be_cancelled_while_waiting_for_postgresql(postgresql, build):
     state = build("postgresql://mtaq:secret@127.0.0.1:1/mtaq")
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.2):
@@ -531,18 +506,16 @@ async def test_starting_is_given_up(postgresql, build):
 
 
 @pytest.mark.peers
-@pytest.mark.parametrize("wrong", ["no-such-user:secret", "mtaq:secret"])
-def test_a_wrong_password(postgresql, wrong):
-    """A login that is refused may be allowed later; no text repeats the password."""
-    address = re.sub("//.*@", f"//{wrong}@", postgresql.create_database())
-    with pytest.raises(StateUnavailable, match="authentication failed") as refused:
+@pytest.mark.parametrize("credentials", ["no-such-user:secret", "mtaq:secret"])
+def test_rejected_postgresql_login_is_transient_error_without_password(postgresql, credentials):
+    address = re.sub("//.*@", f"//{credentials}@", postgresql.create_database())
+    with pytest.raises(StateUnavailable, match="authentication failed") as error:
         Database(address).open()
-    assert "secret" not in str(refused.value)
+    assert "secret" not in str(error.value)
 
 
 @pytest.mark.peers
-def test_tables_may_not_be_made(postgresql):
-    """A user without the right to make the tables is a mistake of the configuration."""
+def test_missing_postgresql_create_privilege_is_config_error(postgresql):
     address = postgresql.create_database()
     with psycopg.connect(address, autocommit=True) as operator:
         operator.execute("CREATE ROLE guest LOGIN PASSWORD 'guest' ")
@@ -550,15 +523,13 @@ def test_tables_may_not_be_made(postgresql):
         Database(re.sub("//.*@", "//guest:guest@", address)).open()
 
 
-def test_an_address_that_is_not_understood():
-    """What the driver does not understand is told without the address, which holds the password."""
-    with pytest.raises(ConfigError, match="database-address") as refused:
+def test_invalid_postgresql_url_is_config_error_without_password():
+    with pytest.raises(ConfigError, match="database-address") as error:
         Database("postgresql://mtaq:secret@127.0.0.1/x?no_such_option=1").open()
-    assert "secret" not in str(refused.value)
+    assert "secret" not in str(error.value)
 
 
-def test_the_driver_is_missing(monkeypatch):
-    """Without its driver PostgreSQL cannot be used, and the text says what to install."""
+def test_missing_postgresql_driver_error_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "psycopg", None)
     with pytest.raises(ConfigError, match=r"\.\[postgresql\]"):
         Database("postgresql:///mtaq").open()
@@ -588,8 +559,7 @@ asyncio.run(main())
 """
 
 
-async def test_other_processes_see_it(address, database):
-    """What one process changes is in force in another, and the other way round."""
+async def test_rule_changes_propagate_between_processes_in_both_directions(address, database):
     watcher = await asyncio.create_subprocess_exec(
         sys.executable, "-c", WATCHER, address, stdout=asyncio.subprocess.PIPE, cwd=Path(__file__).parents[3]
     )
@@ -604,13 +574,12 @@ async def test_other_processes_see_it(address, database):
         if watcher.returncode is None:
             watcher.kill()
             await watcher.wait()
-    assert [entry.reason for entry in database.list_rules("blocks") if entry.automatic] == ["seen"]
+    assert [rule.reason for rule in database.list_rules("blocks") if rule.automatic] == ["seen"]
 
 
 @pytest.mark.rabbitmq
 @on_sqlite
-async def test_told_by_the_exchange(rabbitmq, build, database):
-    """Over the fanout exchange a change is in force elsewhere, although nobody looks for it."""
+async def test_rule_change_propagates_through_rabbitmq_broadcast_without_polling(rabbitmq, build, database):
     exchange = unique_name("cluster")
     brokers = [open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address))) for _ in range(2)]
     for broker in brokers:
@@ -619,11 +588,11 @@ async def test_told_by_the_exchange(rabbitmq, build, database):
     reader = build(poll_s=1000)
     listening = asyncio.Event()
 
-    def notice(body: bytes) -> None:
+    def on_broadcast(body: bytes) -> None:
         listening.set()
         reader.on_change_notification(body)
 
-    brokers[1].subscribe(exchange, notice)
+    brokers[1].subscribe(exchange, on_broadcast)
     await writer.start()
     await reader.start()
     await listening.wait()

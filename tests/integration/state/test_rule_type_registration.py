@@ -1,4 +1,4 @@
-"""A kind of entries is declared in one place, and has its verb, its storage and its answers."""
+"""Declaring a ``RuleType`` is enough to get its CLI command, storage and lookups."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from mtaq.state.values import parse_count
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Nap(Rule):
-    """Seconds of rest between two messages to one place."""
+    """An example rule: the pause between two messages to one destination."""
 
     scope: Scope = nested_field(Scope)
     seconds: int = cli_field("--seconds", "N", parse_count, "how long", required=True)
@@ -36,14 +36,14 @@ class Nap(Rule):
         return hash_rule_id("nap", self.scope)
 
 
-def nap_s(control: LiveRules, way: DeliveryPath) -> int:
-    """Return how long to rest there."""
-    return next((nap.seconds for nap in control.find_matching("naps", way)), 0) if "naps" in control.tables else 0
+def nap_s(rules: LiveRules, path: DeliveryPath) -> int:
+    """Return the pause that applies to a delivery path."""
+    return next((nap.seconds for nap in rules.find_matching("naps", path)), 0) if "naps" in rules.tables else 0
 
 
 @pytest.fixture
 def naps(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """What the file of a new kind does when it is imported."""
+    """Register the rule type, as its module would on import."""
     RuleType(
         name="naps",
         rule_class=Nap,
@@ -60,8 +60,7 @@ def naps(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("naps")
-def test_a_new_kind(tmp_path, capsys):
-    """It is typed, checked, stored, listed, found where it holds, and removed."""
+def test_new_rule_type_can_be_added_listed_matched_and_removed(tmp_path, capsys):
     settings = [f"--database-address=sqlite://{tmp_path}/state.db", f"--rabbitmq-address=embedded://{tmp_path}/queue"]
     if os.geteuid() == 0:
         settings.append(f"--data-directory={tmp_path}")

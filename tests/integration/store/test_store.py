@@ -1,4 +1,4 @@
-"""The message store in a folder, and in a bucket of a real S3 server."""
+"""The message store on a directory, a real S3 server and a WebDAV server."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ CONTENT = b"Subject: hello\r\n\r\n" + bytes(range(256)) * 40_000  # 10 MB, more 
 
 @pytest.fixture(scope="module")
 def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    """A server for all tests of this file."""
     try:
         server = S3Server(tmp_path_factory.mktemp("s3"))
     except CannotInstall as reason:
@@ -45,7 +44,7 @@ def webdav(s3: S3Server) -> Iterator[str]:
 
 @pytest.fixture(params=["folder", "bucket", "webdav"])
 async def store(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[MessageStore]:
-    """Each kind of store, empty."""
+    """An empty store of each type."""
     if request.param == "folder":
         prepare_directory(tmp_path, tmp_path / "note")
         address = f"dir://{tmp_path}"
@@ -62,26 +61,23 @@ async def read(store: MessageStore, key: StoredKey) -> bytes:
     return b"".join([block async for block in store.body(key).stream()])
 
 
-async def test_what_is_written_is_read(store: MessageStore):
-    """Byte for byte, without the header section where that is elsewhere."""
-    incoming = store.open_writer()
+async def test_stored_content_is_read_back_byte_for_byte(store: MessageStore):
+    writer = store.open_writer()
     for start in range(0, len(CONTENT), 999_983):
-        await incoming.write(CONTENT[start : start + 999_983])
-    key = (await incoming.finish())._replace(header_bytes=18)
+        await writer.write(CONTENT[start : start + 999_983])
+    key = (await writer.finish())._replace(header_bytes=18)
     assert key.sha256 == hashlib.sha256(CONTENT).hexdigest()
     assert await read(store, key) == CONTENT[18:]
     assert b"".join(store.body(key).blocks()) == CONTENT[18:]
 
 
-async def test_an_empty_content_is_one(store: MessageStore):
-    """Some mail has nothing to say."""
+async def test_empty_content_can_be_stored_and_read(store: MessageStore):
     key = await store.put(b"")
     await store.check(key)
     assert await read(store, key) == b""
 
 
-async def test_content_that_changed_is_not_handed_out_whole(store: MessageStore):
-    """Whoever sends it finds out before the end."""
+async def test_modified_object_raises_content_lost_before_stream_ends(store: MessageStore):
     key = await store.put(CONTENT)
     await store.put(CONTENT[:-1] + b"?", name=key.name)
     sent = bytearray()
@@ -95,8 +91,7 @@ async def test_content_that_changed_is_not_handed_out_whole(store: MessageStore)
     assert len(sent) < len(CONTENT)
 
 
-async def test_content_that_is_gone_is_told_from_a_store_that_is(store: MessageStore):
-    """The first is for ever."""
+async def test_deleted_object_raises_content_lost(store: MessageStore):
     key = await store.put(CONTENT)
     await store.check(key)
     await store.discard(key)
@@ -106,24 +101,22 @@ async def test_content_that_is_gone_is_told_from_a_store_that_is(store: MessageS
         await read(store, key)
 
 
-async def test_nobody_sees_half_a_content(store: MessageStore):
-    """What a client broke off leaves nothing."""
-    incoming = store.open_writer()
-    await incoming.write(CONTENT)
+async def test_partial_upload_is_invisible_and_removed_on_abort(store: MessageStore):
+    writer = store.open_writer()
+    await writer.write(CONTENT)
     assert list(store.backend.list_objects()) == []
-    await incoming.abort()
+    await writer.abort()
     assert list(store.backend.list_objects()) == []
 
 
-async def test_content_of_a_script_has_its_header_found(store: MessageStore):
-    """Scripts put whole messages there, under names of their own."""
+async def test_header_is_split_from_whole_message_stored_by_script(store: MessageStore):
     await store.put(CONTENT, name="letters/spring.eml")
     header, key = await store.read_header(StoredKey("letters/spring.eml"))
     assert header == CONTENT[:18]
     assert await read(store, key) == CONTENT[18:]
 
 
-async def test_a_listing_has_our_objects_and_markers_only(store: MessageStore):
+async def test_store_listing_includes_only_mtaq_objects_and_markers(store: MessageStore):
     await store.put(b"theirs", name="letters/0123456789abcdef0123456789abcdef")
     await store.put(b"theirs", name="price list")
     key = await store.put(b"one")
@@ -136,8 +129,7 @@ async def test_a_listing_has_our_objects_and_markers_only(store: MessageStore):
     assert list(store.backend.list_objects()) == []
 
 
-async def test_a_server_that_died_is_unavailable(s3: S3Server):
-    """And works again when it is back: nothing is remembered of it."""
+async def test_store_is_unavailable_while_s3_server_is_down_and_then_recovers(s3: S3Server):
     store = MessageStore(parse_storage_address(s3.address), timeout_s=60, threads=2)
     key = await store.put(CONTENT)
     s3.kill()
@@ -149,8 +141,7 @@ async def test_a_server_that_died_is_unavailable(s3: S3Server):
     await store.close()
 
 
-async def test_a_wrong_bucket_or_password_loses_nothing(s3: S3Server):
-    """It says nothing of the content."""
+async def test_wrong_s3_bucket_or_password_is_store_unavailable_not_content_lost(s3: S3Server):
     for address in (s3.address.replace("/mail?", "/other?"), s3.address.replace("secret@", "guess@")):
         store = MessageStore(parse_storage_address(address), timeout_s=60, threads=2)
         with pytest.raises(StoreUnavailable):
@@ -159,8 +150,8 @@ async def test_a_wrong_bucket_or_password_loses_nothing(s3: S3Server):
 
 
 @pytest.mark.parametrize("is_mount_point", [False, True])
-async def test_a_folder_that_is_not_there_is_unavailable(is_mount_point: bool, tmp_path: Path):
-    """Its disk may not be mounted: a start must not put an empty store in its place."""
+async def test_missing_store_directory_is_unavailable_and_not_recreated(is_mount_point: bool, tmp_path: Path):
+    """Its disk may be unmounted, so startup must not create an empty store in its place."""
     directory, note = tmp_path / "disk", tmp_path / "note"
     prepare_directory(directory, note)
     directory.rename(tmp_path / "away")
@@ -176,8 +167,7 @@ async def test_a_folder_that_is_not_there_is_unavailable(is_mount_point: bool, t
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small disk")
-async def test_a_full_disk_is_unavailable(tmp_path: Path):
-    """What was begun is removed, so smaller content still fits."""
+async def test_full_disk_raises_store_unavailable_and_removes_partial_file(tmp_path: Path):
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "none", str(tmp_path)], capture_output=True)
     if mounted.returncode:
         pytest.skip(f"no small disk here: {mounted.stderr.decode().strip()}")
@@ -192,20 +182,20 @@ async def test_a_full_disk_is_unavailable(tmp_path: Path):
         subprocess.run(["umount", str(tmp_path)], check=True)
 
 
-async def test_object_names_carry_the_store_id(store: MessageStore):
+async def test_stored_object_name_contains_store_id(store: MessageStore):
     key = await store.put(b"hello")
     assert get_origin_store_id(key.name) == await store.store_id()
 
 
-@pytest.mark.parametrize("left", [b"", b"x" * (1 << 20)], ids=["empty", "one block"])
-async def test_a_truncated_object_is_lost_not_unavailable(store: MessageStore, left: bytes):
+@pytest.mark.parametrize("remainder", [b"", b"x" * (1 << 20)], ids=["empty", "one block"])
+async def test_truncated_object_raises_content_lost_not_store_unavailable(store: MessageStore, remainder: bytes):
     key = await store.put(b"x" * (2 << 20))
-    await store.put(left, name=key.name)
+    await store.put(remainder, name=key.name)
     with pytest.raises(ContentLost):
         await read(store, key)
 
 
-async def test_cloud_variables_do_not_override_the_address(s3: S3Server, monkeypatch: pytest.MonkeyPatch):
+async def test_aws_environment_variables_do_not_override_storage_address(s3: S3Server, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("AWS_ENDPOINT_URL_S3", f"{s3.endpoint}/elsewhere")
     monkeypatch.setenv("AWS_SESSION_TOKEN", "unrelated")
     writer = MessageStore(parse_storage_address(s3.address), timeout_s=60, threads=1)
@@ -217,7 +207,7 @@ async def test_cloud_variables_do_not_override_the_address(s3: S3Server, monkeyp
 
 
 @pytest.mark.parametrize("depth", [0, 1, 2])
-async def test_a_scripts_file_with_a_hex_name_is_found_and_never_listed(depth: int, tmp_path: Path):
+async def test_script_file_with_hex_name_is_readable_but_not_listed_as_mtaq_object(depth: int, tmp_path: Path):
     prepare_directory(tmp_path, tmp_path / "note")
     store = MessageStore(parse_storage_address(f"dir://{tmp_path}?depth={depth}"), timeout_s=60, threads=1)
     name = "0123456789abcdef" * 2
@@ -229,7 +219,7 @@ async def test_a_scripts_file_with_a_hex_name_is_found_and_never_listed(depth: i
     assert [each.name for each in store.backend.list_objects()] == [ours.name]
 
 
-async def test_a_store_with_an_empty_marker_has_a_stable_id(tmp_path: Path):
+async def test_store_with_empty_marker_file_has_stable_id(tmp_path: Path):
     """Earlier releases created such stores."""
     (tmp_path / ".mtaq-store").touch()
     store = MessageStore(parse_storage_address(f"dir://{tmp_path}"), timeout_s=60, threads=1)

@@ -80,7 +80,7 @@ async def host(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
 
 
 @pytest.mark.parametrize("host", ["embedded", RABBITMQ], indirect=True)
-async def test_only_old_unreferenced_content_is_deleted(host: Host):
+async def test_store_sweep_deletes_only_old_unreferenced_content(host: Host):
     await asyncio.gather(*(host.publish("dead", mime="unrelated") for _ in range(260)))  # more than a page
     for queue in ("inbox", "outbox", "dead", "review"):
         await host.publish(queue, key=await host.key())
@@ -93,7 +93,7 @@ async def test_only_old_unreferenced_content_is_deleted(host: Host):
     assert list(host.store.backend.list_objects()) == needed
 
 
-async def test_the_embedded_queue_shows_unacknowledged_messages(host: Host):
+async def test_store_sweep_keeps_content_of_unacked_message_on_embedded_queue(host: Host):
     await host.publish("inbox", key=await host.key())
     inbox = Inbox(ack=False)
     host.broker.consume(f"{host.prefix}inbox", prefetch=1, on_message=inbox)
@@ -102,7 +102,8 @@ async def test_the_embedded_queue_shows_unacknowledged_messages(host: Host):
 
 
 @pytest.mark.parametrize("host", [RABBITMQ], indirect=True)
-async def test_messages_that_rabbitmq_hides_are_protected(host: Host):
+async def test_store_sweep_keeps_content_of_unacked_message_on_rabbitmq(host: Host):
+    """A scan cannot see the messages that a RabbitMQ consumer holds."""
     key = await host.key()
     await host.publish("inbox", key=key)
     inbox = Inbox(ack=False)
@@ -119,7 +120,7 @@ async def test_messages_that_rabbitmq_hides_are_protected(host: Host):
 
 
 @pytest.mark.parametrize("host", [RABBITMQ], indirect=True)
-async def test_sweeps_do_not_exhaust_a_delivery_limit(host: Host):
+async def test_repeated_store_sweeps_do_not_exhaust_quorum_queue_delivery_limit(host: Host):
     async with await aio_pika.connect(host.settings.queues.rabbitmq_address[0]) as connection:
         channel = await connection.channel()
         await channel.queue_delete(f"{host.prefix}review")
@@ -129,7 +130,7 @@ async def test_sweeps_do_not_exhaust_a_delivery_limit(host: Host):
     assert await host.sweep(*range(10, 260, 10)) == 0
 
 
-async def test_missing_content_fails_export_and_import_but_not_the_other_messages(host: Host):
+async def test_export_and_import_report_missing_stored_content_and_process_other_messages(host: Host):
     lost = await host.key()
     host.store.backend.delete([lost[:32]])
     await host.publish("inbox", key=lost)
@@ -152,7 +153,7 @@ async def test_missing_content_fails_export_and_import_but_not_the_other_message
 @pytest.mark.parametrize(
     "line", ['{"recipient": "a@example.org", "mime": "", "body": "8bitmime"}', '{"body": "", "priority": Infinity}']
 )
-async def test_import_rejects_other_json_by_line_number(host: Host, line: str):
+async def test_import_rejects_json_that_is_not_an_export_and_names_the_line(host: Host, line: str):
     imported = await host.command("import", "outbox", "--json", stdin=line)
     assert (imported.returncode, json.loads(imported.stdout)["imported"]) == (65, 0)
     assert "line 1" in imported.stderr
@@ -166,7 +167,7 @@ async def declare_host_queues(host: Host, *queues: str, ttl_s: int) -> None:
 
 
 @pytest.mark.parametrize("host", [RABBITMQ], indirect=True)
-async def test_the_sweep_and_the_queue_commands_see_the_host_queues(host: Host) -> None:
+async def test_store_sweep_and_queue_commands_include_per_host_queues(host: Host) -> None:
     await declare_host_queues(host, "outbox.host.1", "outbox.host.2", "outbox.host.2.urgent", ttl_s=900)
     queues = ["outbox", "outbox.host.2", "outbox.host.2.urgent"]
     for queue in queues:
@@ -183,7 +184,7 @@ async def test_the_sweep_and_the_queue_commands_see_the_host_queues(host: Host) 
 
 
 @pytest.mark.parametrize("host", [RABBITMQ], indirect=True)
-async def test_mail_returns_to_the_outbox_if_nobody_consumes_a_host_queue(host: Host) -> None:
+async def test_mail_in_unconsumed_per_host_queue_returns_to_outbox(host: Host) -> None:
     await declare_host_queues(host, "outbox.host.1", ttl_s=1)
     await host.publish("outbox.host.1", recipient="ann@example.com")
     inbox = Inbox(ack=True)

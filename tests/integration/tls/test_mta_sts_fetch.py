@@ -1,4 +1,4 @@
-"""Policies of MTA-STS from a web server with TLS."""
+"""Fetching MTA-STS policies from an HTTPS server."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ POLICY = policy("enforce", "mx.a.test")
 
 @pytest.fixture(scope="module")
 def authority() -> trustme.CA:
-    """Who signs for the policy host."""
+    """The CA that issues the policy host's certificate."""
     return trustme.CA()
 
 
-async def test_a_policy_is_fetched_from_its_own_host(authority):
-    """By the name that RFC 8461 §3.3 gives it, in SNI, Host and certificate, wherever that is."""
+async def test_mta_sts_policy_is_fetched_from_well_known_url_on_policy_host(authority):
+    """The host name from RFC 8461 §3.3 is used for SNI, the Host header and certificate validation."""
     async with PolicyServer(authority, "mta-sts.a.test") as server:
         server.serve(POLICY)
         assert await server.fetcher()("a.test") == POLICY.encode()
@@ -38,8 +38,8 @@ async def test_a_policy_is_fetched_from_its_own_host(authority):
         None,
     ],
 )
-async def test_what_is_no_plain_text_is_no_policy(authority, response):
-    """Redirects are not followed; other types, other statuses, too much and nothing at all are errors of fetching."""
+async def test_invalid_http_response_is_mta_sts_policy_fetch_error(authority, response):
+    """This covers redirects, error statuses, other content types, oversized bodies and no response."""
     async with PolicyServer(authority, "mta-sts.a.test", response=response) as server:
         with pytest.raises(PolicyUnavailable) as failure:
             await server.fetcher()("a.test")
@@ -47,20 +47,22 @@ async def test_what_is_no_plain_text_is_no_policy(authority, response):
         assert len(server.requests) == 1
 
 
-async def test_another_host_is_not_believed(authority):
-    """Its certificate must name the policy host, and be of an authority that is trusted."""
-    async with PolicyServer(authority, "a.test") as other, PolicyServer(trustme.CA(), "mta-sts.a.test") as strange:
-        trusting = other.fetcher()
-        for fetcher in (trusting, PolicyServer(authority, "x").fetcher()):
-            fetcher._port = other.port if fetcher is trusting else strange.port
+async def test_mta_sts_policy_host_needs_trusted_certificate_for_its_name(authority):
+    async with (
+        PolicyServer(authority, "a.test") as wrong_name,
+        PolicyServer(trustme.CA(), "mta-sts.a.test") as untrusted,
+    ):
+        first_fetcher = wrong_name.fetcher()
+        for fetcher in (first_fetcher, PolicyServer(authority, "x").fetcher()):
+            fetcher._port = wrong_name.port if fetcher is first_fetcher else untrusted.port
             with pytest.raises(PolicyUnavailable) as failure:
                 await fetcher("a.test")
             assert failure.value.result_type == "sts-webpki-invalid"
-        assert (other.requests, strange.requests) == ([], [])
+        assert (wrong_name.requests, untrusted.requests) == ([], [])
 
 
-async def test_no_connection_is_made_where_none_may_be(authority):
-    """A domain's owner cannot have us knock at doors inside; a second address is tried when the first is dead."""
+async def test_mta_sts_fetch_skips_disallowed_and_unreachable_ips(authority):
+    """A domain's owner must not be able to make mtaq connect to internal addresses."""
     async with PolicyServer(authority, "mta-sts.a.test") as server:
         server.serve(POLICY)
         with pytest.raises(PolicyUnavailable, match="allowed IP address"):

@@ -1,4 +1,4 @@
-"""Levels of TLS that operators set at run time, as mail hosts and queues see it."""
+"""Runtime rules that set the outbound TLS level."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from tests.support.fake_mx import FakeMx, Script
 from tests.support.instance import Relay
 from tests.support.waiting import MAX_WAIT_S
 
-BASICS: Any = {"created_at": START}
+RULE_DEFAULTS: Any = {"created_at": START}
 
 
 @asynccontextmanager
 async def harness(*scripts: Script, **changes: Any) -> AsyncIterator[tuple[DeliveryHarness, FakeMx]]:
-    """A relay whose outbox leads to one mail host, which has no TLS unless *scripts* say otherwise."""
+    """A delivery service and one remote server, which offers no TLS unless *scripts* enable it."""
     async with FakeMx(*scripts) as mx:
         sink = {"smtp_sink_address": "127.0.0.1", "smtp_sink_port": mx.port}
         async with DeliveryHarness(options=options(**sink, **changes)) as delivery:
@@ -39,16 +39,17 @@ async def harness(*scripts: Script, **changes: Any) -> AsyncIterator[tuple[Deliv
 
 @pytest.fixture(scope="module")
 def encrypted() -> Script:
-    """A host with TLS, whose authority nobody knows."""
+    """A server with a certificate from an untrusted CA."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     trustme.CA().issue_cert("127.0.0.1").configure_cert(context)
     return Script(tls=context)
 
 
-async def test_a_domain_for_which_tls_is_required_gets_nothing_in_clear():
-    """Its host offers none: the message waits. Mail for other domains goes, and this too when the entry is gone."""
+async def test_required_tls_rule_defers_mail_for_its_domain_when_server_lacks_starttls():
     async with harness() as (delivery, mx):
-        set_rules(delivery.control, "tls_levels", TlsLevel(**BASICS, scope=Scope(domain="a.test"), level="required"))
+        set_rules(
+            delivery.control, "tls_levels", TlsLevel(**RULE_DEFAULTS, scope=Scope(domain="a.test"), level="required")
+        )
         await delivery.deliver(outbox_json("bob@a.test"))
         result = delivery.result("retry")
         assert (result["state"], result["result"], result["status"]) == ("starttls", "error", "4.7.4")
@@ -62,12 +63,11 @@ async def test_a_domain_for_which_tls_is_required_gets_nothing_in_clear():
         assert [mail.commands[1] for mail in mx.mail] == ["RCPT TO:<bob@b.test>", "RCPT TO:<bob@a.test>"]
 
 
-async def test_an_entry_ends_by_itself():
-    """From then on the configuration holds."""
+async def test_tls_rule_stops_applying_when_it_expires():
     async with harness() as (delivery, mx):
-        ends = START + timedelta(seconds=60)
-        entry = TlsLevel(**BASICS, scope=Scope(domain="*.test"), level="verified", expires_at=ends)
-        set_rules(delivery.control, "tls_levels", entry)
+        expires_at = START + timedelta(seconds=60)
+        tls_rule = TlsLevel(**RULE_DEFAULTS, scope=Scope(domain="*.test"), level="verified", expires_at=expires_at)
+        set_rules(delivery.control, "tls_levels", tls_rule)
         await delivery.deliver(outbox_json("bob@a.test"))
         assert (delivery.result("retry")["tls-policy"], mx.mail) == ("verified", [])
         delivery.clock.forward(60)
@@ -75,58 +75,59 @@ async def test_an_entry_ends_by_itself():
         assert len(mx.mail) == 1
 
 
-async def test_a_connection_that_may_be_in_clear_is_not_used_for_what_must_not(encrypted: Script):
-    """Mail for one site, before and after it was said: the second message has a connection of its own."""
+async def test_plaintext_connection_is_not_reused_after_tls_becomes_required(encrypted: Script):
     async with harness(encrypted, delivery_security="optional") as (delivery, mx):
         await delivery.deliver(outbox_json())
-        set_rules(delivery.control, "tls_levels", TlsLevel(**BASICS, scope=Scope(site="example.com"), level="required"))
+        set_rules(
+            delivery.control, "tls_levels", TlsLevel(**RULE_DEFAULTS, scope=Scope(site="example.com"), level="required")
+        )
         await delivery.deliver(outbox_json())
         assert [(mail.connection, mail.secure) for mail in mx.mail] == [(0, False), (1, True)]
 
 
-async def test_what_waits_when_an_entry_comes_is_looked_at_again():
-    """A message that stands in line for a connection in clear does not go by it any more."""
+async def test_new_tls_rule_applies_to_message_already_waiting_for_connection():
     async with harness(delivery_connections_per_site=1) as (delivery, mx):
         mx.gate.clear()
         running = delivery.queues.dispatch(outbox_json("ann@a.test"))
         await mx.wait_for(lambda: mx.dialogs and "DATA" in mx.dialogs[0])
         waiting = delivery.queues.dispatch(outbox_json("bob@a.test"))
-        set_rules(delivery.control, "tls_levels", TlsLevel(**BASICS, scope=Scope(), level="required"))
+        set_rules(delivery.control, "tls_levels", TlsLevel(**RULE_DEFAULTS, scope=Scope(), level="required"))
         mx.gate.set()
         assert (await running.outcome(), await waiting.outcome()) == ("ack", "ack")
         assert [mail.commands[1] for mail in mx.mail] == ["RCPT TO:<ann@a.test>"]
         assert delivery.result("retry")["tls-policy"] == "required"
 
 
-async def test_a_message_has_its_own_way_and_a_rewrite_rule_the_last_word():
-    """The message's `security` goes before an entry; a rule that sets it goes before both."""
+async def test_message_security_overrides_tls_rule_and_rewrite_rule_overrides_both():
     async with harness() as (delivery, mx):
-        set_rules(delivery.control, "tls_levels", TlsLevel(**BASICS, scope=Scope(domain="a.test"), level="required"))
+        set_rules(
+            delivery.control, "tls_levels", TlsLevel(**RULE_DEFAULTS, scope=Scope(domain="a.test"), level="required")
+        )
         await delivery.deliver(outbox_json("bob@a.test", security="opportunistic"))
         assert len(mx.mail) == 1
         rule = RewriteRule(
-            **BASICS, position=1, kind="wildcard", recipient="*@a.test", properties={"security": "verified"}
+            **RULE_DEFAULTS, position=1, kind="wildcard", recipient="*@a.test", properties={"security": "verified"}
         )
         set_rules(delivery.control, "rewrite_rules", rule)
         await delivery.deliver(outbox_json("bob@a.test", security="opportunistic"))
         assert (len(mx.mail), delivery.result("retry")["tls-policy"]) == (1, "verified")
 
 
-class Running:
-    """A relay, and an operator at its command line."""
+class RunningRelay:
+    """A relay process, with helpers to run commands and send mail."""
 
     def __init__(self, relay: Relay, address: str) -> None:
         self.relay = relay
         self.address = address
 
     async def mtaq(self, *arguments: str) -> None:
-        """Run a verb."""
+        """Run an ``mtaq`` command."""
         command = [sys.executable, "-m", "mtaq", *arguments, "--config", str(self.relay.configuration)]
-        clean = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
-        done = await asyncio.to_thread(
-            subprocess.run, command, env=clean, capture_output=True, text=True, timeout=MAX_WAIT_S
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
+        process = await asyncio.to_thread(
+            subprocess.run, command, env=environment, capture_output=True, text=True, timeout=MAX_WAIT_S
         )
-        assert done.returncode == 0, done.stderr
+        assert process.returncode == 0, process.stderr
 
     async def outcome(self, recipient: str) -> dict[str, Any]:
         """Send a message; return its first attempt."""
@@ -148,7 +149,7 @@ class Running:
 
 
 @pytest.fixture
-async def running(tmp_path: Path) -> AsyncIterator[tuple[Running, FakeMx]]:
+async def running(tmp_path: Path) -> AsyncIterator[tuple[RunningRelay, FakeMx]]:
     """A relay that delivers to a host without TLS."""
     address = f"embedded://{tmp_path / 'queue'}"
     async with FakeMx() as mx:
@@ -159,22 +160,21 @@ async def running(tmp_path: Path) -> AsyncIterator[tuple[Running, FakeMx]]:
         try:
             await asyncio.to_thread(relay.start)
             await asyncio.to_thread(relay.wait_ready)
-            yield Running(relay, address), mx
+            yield RunningRelay(relay, address), mx
         finally:
             await asyncio.to_thread(relay.cleanup)
 
 
 @pytest.mark.slow
-async def test_an_operator_changes_a_running_relay(running: tuple[Running, FakeMx]):
-    """What the verb says is in force soon, for that domain alone, and no longer when it is taken back."""
+async def test_tls_add_command_takes_effect_in_running_relay_until_expiry(running: tuple[RunningRelay, FakeMx]):
     relay, mx = running
     assert (await relay.outcome("bob@a.test"))["tls-policy"] == "opportunistic"
     await relay.mtaq("tls", "add", "required", "--domain", "a.test", "--reason", "by contract")
     result = await relay.until("bob@a.test", "starttls")
     assert (result["result"], result["status"], result["tls-policy"]) == ("error", "4.7.4", "required")
-    taken = len(mx.mail)
+    delivered_count = len(mx.mail)
     assert (await relay.outcome("bob@b.test"))["state"] == "message"
     assert (await relay.outcome("bob@a.test"))["state"] == "starttls"
-    assert len(mx.mail) == taken + 1
+    assert len(mx.mail) == delivered_count + 1
     await relay.mtaq("tls", "add", "required", "--domain", "a.test", "--expires", "1s")
     assert (await relay.until("bob@a.test", "message"))["tls-policy"] == "opportunistic"

@@ -1,4 +1,4 @@
-"""The private RabbitMQ node leaves nothing behind, however a run ends."""
+"""The test suite cleans up private RabbitMQ nodes that a killed run left behind."""
 
 from __future__ import annotations
 
@@ -30,25 +30,25 @@ def processes_of(directory: Path) -> list[str]:
     return found
 
 
-def test_a_node_whose_run_was_killed_is_ended_by_the_next_run_and_others_are_not(
-    rabbitmq: RabbitNode, tmp_path: Path
-) -> None:
-    """kill -9 leaves Erlang and its port mapper running; only they are ended."""
+def test_cleanup_stops_orphaned_rabbitmq_test_node_but_not_nodes_in_use(rabbitmq: RabbitNode, tmp_path: Path) -> None:
+    """SIGKILL on a test run leaves Erlang and its port mapper running."""
     command = [sys.executable, "-m", "tests.support.rabbitmq", "start", "--dir", str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as killed:
         assert killed.stdout is not None
         assert killed.stdout.readline().startswith("amqp://")
         remove_leftovers()
-        assert processes_of(tmp_path), "its owner lives"
+        assert processes_of(tmp_path), "a node must keep running while its owner does"
         killed.kill()
     assert processes_of(tmp_path)
     remove_leftovers()
-    wait_until(lambda: not processes_of(tmp_path), "the end of what was killed")
+    wait_until(lambda: not processes_of(tmp_path), "the orphaned node to exit")
     assert processes_of(rabbitmq.directory)
 
 
-def test_only_folders_that_nobody_holds_any_more_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of a cluster one node in use is enough for all of them to stay."""
+def test_cleanup_removes_only_unlocked_rabbitmq_test_directories(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A cluster's directory is kept as long as any of its nodes is in use."""
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     for name in ("left/1", "left/2", "used/1", "used/2", "new"):
         (tmp_path / f"{TEMPORARY}{name}").mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""``./scripts/quickstart`` as somebody sees it who tries mtaq for the first time."""
+"""``./scripts/quickstart`` as a first-time user sees it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.instance import ROOT, wait_until
 
 pytestmark = pytest.mark.extended
 
-#: The script in a folder of its own, with the packages that are there.
+#: Runs the script in a temporary directory, using the current virtual environment.
 START = """
 import sys
 from importlib.machinery import SourceFileLoader
@@ -31,18 +31,17 @@ quickstart.main()
 """
 
 
-def test_it_prints_where_the_console_is(tmp_path: Path) -> None:
-    """The address that is printed opens the web console."""
-    said = tmp_path / "said"
-    with said.open("wb") as output:
+def test_quickstart_prints_working_console_url(tmp_path: Path) -> None:
+    output_path = tmp_path / "said"
+    with output_path.open("wb") as output:
         process = subprocess.Popen([sys.executable, "-c", START, str(tmp_path / "run")], cwd=ROOT, stdout=output)
     try:
-        url = wait_until(lambda: re.search(r"http://127\.0\.0\.1:\d+", said.read_text()), "the address")[0]
+        url = wait_until(lambda: re.search(r"http://127\.0\.0\.1:\d+", output_path.read_text()), "the address")[0]
 
         def opens() -> bool:
             try:
-                with urllib.request.urlopen(url, timeout=20) as answer:
-                    return bool(answer.status == 200)
+                with urllib.request.urlopen(url, timeout=20) as response:
+                    return bool(response.status == 200)
             except OSError:
                 return False
 

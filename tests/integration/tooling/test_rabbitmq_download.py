@@ -1,4 +1,4 @@
-"""A second RabbitMQ that cannot be had is one line, and nothing is left of the attempt."""
+"""The test suite's download of a newer RabbitMQ fails cleanly."""
 
 from __future__ import annotations
 
@@ -23,12 +23,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.peers]
         ),
     ],
 )
-def test_the_reason_is_a_line(variable: tuple[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither half a download nor an exception of another kind stops the run."""
+def test_failed_rabbitmq_download_raises_one_line_error_and_leaves_no_files(
+    variable: tuple[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(servers, "DIRECTORY", tmp_path / "rabbitmq-newer")
     monkeypatch.setenv(*variable)
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:9/")
-    (tmp_path / "rabbitmq-newer.left").mkdir()  # of a run that was killed
+    (tmp_path / "rabbitmq-newer.left").mkdir()  # left behind by a killed run
     with pytest.raises(servers.CannotInstall) as caught:
         servers.install()
     assert "\n" not in str(caught.value)
