@@ -1,4 +1,4 @@
-"""What the README shows works as it stands there."""
+"""The README's example consumer works as written."""
 
 from __future__ import annotations
 
@@ -18,14 +18,13 @@ from tests.support.waiting import MAX_WAIT_S
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def script() -> str:
-    """The only block of Python in the README."""
+def readme_script() -> str:
+    """Return the README's only Python block."""
     (block,) = re.findall(r"^```python\n(.*?)^```$", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
     return str(block)
 
 
-async def test_consumer_passes_messages_on(tmp_path: Path) -> None:
-    """The consumer takes every message from the inbox, edits some, puts all into the outbox, and ends on SIGTERM."""
+async def test_readme_consumer_forwards_inbox_to_outbox_and_exits_on_sigterm(tmp_path: Path) -> None:
     broker = EmbeddedBroker(tmp_path / "queue", max_size_bytes=1 << 20)
     await broker.start()
     process = None
@@ -36,12 +35,12 @@ async def test_consumer_passes_messages_on(tmp_path: Path) -> None:
             queue_message = QueueMessage(body=orjson.dumps(message), type=INBOX_TYPE, correlation_id=recipient)
             await broker.publish("inbox", queue_message, timeout_s=MAX_WAIT_S)
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", script(), cwd=tmp_path,
+            sys.executable, "-c", readme_script(), cwd=tmp_path,
             env=os.environ | {"MTAQ_RABBITMQ_ADDRESS": f"embedded://{tmp_path}/queue", "PYTHONPATH": str(ROOT)},
         )  # fmt: skip
-        passed_on = await taken(broker, "outbox", 2)
-        assert passed_on["grace@example.com"]["headers"] == {"prepend": {"X-Checked": "yes"}}
-        assert "headers" not in passed_on["ada@example.org"]
+        forwarded = await consume_by_recipient(broker, "outbox", 2)
+        assert forwarded["grace@example.com"]["headers"] == {"prepend": {"X-Checked": "yes"}}
+        assert "headers" not in forwarded["ada@example.org"]
         process.send_signal(signal.SIGTERM)
         assert await asyncio.wait_for(process.wait(), MAX_WAIT_S) == 0
     finally:
@@ -51,8 +50,7 @@ async def test_consumer_passes_messages_on(tmp_path: Path) -> None:
         await broker.close()
 
 
-async def taken(broker: EmbeddedBroker, queue: str, count: int) -> dict[str, dict[str, object]]:
-    """Take *count* messages from *queue*; by recipient."""
+async def consume_by_recipient(broker: EmbeddedBroker, queue: str, count: int) -> dict[str, dict[str, object]]:
     arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
     consumer = broker.consume(queue, prefetch=count, on_message=arrived.put_nowait)
     found = {}

@@ -1,4 +1,4 @@
-"""Connections, listeners, TLS contexts, addresses and slots on real sockets of the loopback."""
+"""TCP streams, listeners, TLS contexts, IP helpers, connection slots and the monitor server, on loopback sockets."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 @pytest.fixture(params=["asyncio", "uvloop"])
 def run(request: pytest.FixtureRequest) -> Callable[[Any], Any]:
-    """Run a coroutine on each of the two loops."""
+    """Run a coroutine on asyncio or on uvloop."""
     if request.param == "uvloop":
         return uvloop.run
     return asyncio.run
 
 
 class Peer:
-    """A server whose behaviour is a function of reader and writer."""
+    """A loopback server that runs *serve* for each connection."""
 
     def __init__(self, serve: Serve) -> None:
         self._serve = serve
@@ -76,9 +76,7 @@ async def read_exactly(stream: TcpStream, size: int) -> bytes:
     return data
 
 
-def test_source_address_and_ends(run: Callable[[Any], Any]) -> None:
-    """A connection leaves from the source it was given, and both ends are known."""
-
+def test_connect_binds_source_ip_and_reports_both_endpoints(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         seen: list[str] = []
 
@@ -100,14 +98,12 @@ def test_source_address_and_ends(run: Callable[[Any], Any]) -> None:
     run(main())
 
 
-def test_waiting_has_an_end(run: Callable[[Any], Any]) -> None:
-    """A read may be given up, by its time or from outside, and one that follows has what arrived since."""
-
+def test_stream_read_can_time_out_or_be_cancelled_without_losing_data(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
-        speak = asyncio.Event()
+        may_send = asyncio.Event()
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await speak.wait()
+            await may_send.wait()
             writer.write(b"220 hello\r\n")
             await reader.read()
             writer.close()
@@ -125,26 +121,26 @@ def test_waiting_has_an_end(run: Callable[[Any], Any]) -> None:
             assert reading.cancelled()
             arrival = stream.wait_readable()
             assert not arrival.done()
-            speak.set()
+            may_send.set()
             await arrival
             assert stream.wait_readable().done()
             assert await stream.read(now() - 1) == b"220 hello\r\n"
-            again = stream.wait_readable()
-            assert not again.done()
+            next_arrival = stream.wait_readable()
+            assert not next_arrival.done()
             stream.abort()
-            await again
+            await next_arrival
             with pytest.raises(ConnectionAbortedError):
                 await stream.read(now() + 60)
 
     run(main())
 
 
-def test_an_idle_stream_waits_for_work_input_or_its_deadline(run: Callable[[Any], Any]) -> None:
+def test_wait_idle_returns_on_wakeup_input_or_deadline(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
-        loop, speak = asyncio.get_running_loop(), asyncio.Event()
+        loop, may_send = asyncio.get_running_loop(), asyncio.Event()
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await speak.wait()
+            await may_send.wait()
             writer.write(b"421 closing\r\n")
             await reader.read()
 
@@ -160,7 +156,7 @@ def test_an_idle_stream_waits_for_work_input_or_its_deadline(run: Callable[[Any]
             await asyncio.sleep(0)
             assert not arrival.done()  # a wakeup after the wait must not look like input
 
-            speak.set()
+            may_send.set()
             assert await stream.wait_idle(loop.create_future(), loop.time() + 600)
             assert await stream.read() == b"421 closing\r\n"
             stream.abort()
@@ -168,8 +164,8 @@ def test_an_idle_stream_waits_for_work_input_or_its_deadline(run: Callable[[Any]
     run(main())
 
 
-def test_foreign_source_is_unusable(run: Callable[[Any], Any]) -> None:
-    """A source that is not this host's is an error of its own; one of the other family is an ordinary one."""
+def test_connect_from_non_local_ip_raises_source_unusable(run: Callable[[Any], Any]) -> None:
+    """A source IP of the wrong address family raises a plain ``OSError`` instead."""
 
     async def main() -> None:
         with pytest.raises(SourceUnusable, match=r"192\.0\.2\.77"):
@@ -181,9 +177,7 @@ def test_foreign_source_is_unusable(run: Callable[[Any], Any]) -> None:
     run(main())
 
 
-def test_refused_connection(run: Callable[[Any], Any]) -> None:
-    """Nobody listens: an `OSError`."""
-
+def test_connect_to_closed_port_raises_connection_refused(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         [listener] = listen(["127.0.0.1"], [0])
         listener.sock.close()
@@ -193,8 +187,7 @@ def test_refused_connection(run: Callable[[Any], Any]) -> None:
     run(main())
 
 
-def test_fast_peer_is_held_back(run: Callable[[Any], Any]) -> None:
-    """A peer that sends megabytes unread is made to wait; everything arrives in order once it is read."""
+def test_stream_applies_backpressure_to_fast_sender(run: Callable[[Any], Any]) -> None:
     sent = os.urandom(8_000_000)
 
     async def main() -> None:
@@ -212,7 +205,7 @@ def test_fast_peer_is_held_back(run: Callable[[Any], Any]) -> None:
                 await asyncio.sleep(0.001)
             assert not finished.is_set()
             held = len(stream._buffer)
-            assert held < READ_LIMIT + 300_000  # one read of the loop's more than the limit
+            assert held < READ_LIMIT + 300_000  # the limit plus one read of the event loop
             received = bytearray()
             while data := await stream.read():
                 assert len(data) <= READ_LIMIT
@@ -222,15 +215,13 @@ def test_fast_peer_is_held_back(run: Callable[[Any], Any]) -> None:
     run(main())
 
 
-def test_drain_waits_for_a_slow_peer(run: Callable[[Any], Any]) -> None:
-    """`drain` waits while the peer does not take what was written, and goes on when it does."""
-
+def test_drain_blocks_until_peer_reads(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
-        go_on = asyncio.Event()
+        proceed = asyncio.Event()
         received: list[int] = []
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await go_on.wait()
+            await proceed.wait()
             received.append(len(await reader.readexactly(20_000_000)))
             writer.close()
 
@@ -241,7 +232,7 @@ def test_drain_waits_for_a_slow_peer(run: Callable[[Any], Any]) -> None:
             for _ in range(50):
                 await asyncio.sleep(0.001)
             assert not drained.done()
-            go_on.set()
+            proceed.set()
             await drained
             assert await stream.read() == b""
             assert received == [20_000_000]
@@ -249,9 +240,7 @@ def test_drain_waits_for_a_slow_peer(run: Callable[[Any], Any]) -> None:
     run(main())
 
 
-def test_broken_connection_ends_every_wait(run: Callable[[Any], Any]) -> None:
-    """A reset, and closing on this side, end reads and drains that wait, with an `OSError`."""
-
+def test_connection_reset_or_abort_fails_pending_read_and_drain(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         writers: list[asyncio.StreamWriter] = []
 
@@ -272,7 +261,7 @@ def test_broken_connection_ends_every_wait(run: Callable[[Any], Any]) -> None:
                 for outcome in await asyncio.gather(*waiting, return_exceptions=True):
                     assert isinstance(outcome, OSError)
                 stream.write(b"lost")
-                with pytest.raises(OSError):  # noqa: PT011 - which one depends on the loop
+                with pytest.raises(OSError):  # noqa: PT011 - the subclass depends on the event loop
                     await stream.drain()
                 stream.abort()
             writers[1].transport.abort()
@@ -280,7 +269,7 @@ def test_broken_connection_ends_every_wait(run: Callable[[Any], Any]) -> None:
     run(main())
 
 
-async def tls_peer(context: ssl.SSLContext, before: bytes = b"") -> Peer:
+async def starttls_server(context: ssl.SSLContext, before: bytes = b"") -> Peer:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             assert await reader.readexactly(10) == b"STARTTLS\r\n"
@@ -297,16 +286,15 @@ async def tls_peer(context: ssl.SSLContext, before: bytes = b"") -> Peer:
     return Peer(serve)
 
 
-def test_start_tls_verified(
+def test_verified_start_tls_accepts_only_matching_certificate(
     run: Callable[[Any], Any], authority: trustme.CA, certificate: Path, tmp_path: Path
 ) -> None:
-    """A certificate for the right name from a known authority is taken; for another name it is refused."""
     authorities = tmp_path / "ca.pem"
     authority.cert_pem.write_to_path(authorities)
     verified = client_context(verified=True, ca_file=authorities)
 
     async def main() -> None:
-        async with await tls_peer(server_context(certificate)) as port:
+        async with await starttls_server(server_context(certificate)) as port:
             stream = await connect("127.0.0.1", port)
             stream.write(b"STARTTLS\r\n")
             await read_exactly(stream, 14)
@@ -324,17 +312,15 @@ def test_start_tls_verified(
             await read_exactly(stream, 14)
             with pytest.raises(ssl.SSLCertVerificationError):
                 await stream.start_tls(verified, "other.test")
-            with pytest.raises(OSError):  # noqa: PT011 - any will do
+            with pytest.raises(OSError):  # noqa: PT011 - any subclass is acceptable
                 await stream.read()
 
     run(main())
 
 
-def test_start_tls_unverified(run: Callable[[Any], Any], certificate: Path) -> None:
-    """Opportunistic TLS takes any certificate, for a name and for an IP address alike."""
-
+def test_unverified_start_tls_accepts_any_certificate(run: Callable[[Any], Any], certificate: Path) -> None:
     async def main() -> None:
-        async with await tls_peer(server_context(certificate)) as port:
+        async with await starttls_server(server_context(certificate)) as port:
             for name in ("another.test", "127.0.0.1"):
                 stream = await connect("127.0.0.1", port)
                 stream.write(b"STARTTLS\r\n")
@@ -346,11 +332,13 @@ def test_start_tls_unverified(run: Callable[[Any], Any], certificate: Path) -> N
     run(main())
 
 
-def test_plaintext_after_starttls_is_refused(run: Callable[[Any], Any], certificate: Path) -> None:
-    """Bytes that came in clear behind the reply to STARTTLS never count as said under TLS (RFC 3207 §4.2)."""
+def test_plaintext_injected_after_starttls_reply_aborts_connection(
+    run: Callable[[Any], Any], certificate: Path
+) -> None:
+    """Data received before the handshake must never be treated as encrypted (RFC 3207 §4.2)."""
 
     async def main() -> None:
-        async with await tls_peer(server_context(certificate), before=b"250 injected\r\n") as port:
+        async with await starttls_server(server_context(certificate), before=b"250 injected\r\n") as port:
             stream = await connect("127.0.0.1", port)
             stream.write(b"STARTTLS\r\n")
             reply = await read_exactly(stream, 28)
@@ -362,23 +350,21 @@ def test_plaintext_after_starttls_is_refused(run: Callable[[Any], Any], certific
 
 
 @pytest.mark.parametrize("name", ["", ".leading", "x" * 300])
-def test_impossible_server_name(run: Callable[[Any], Any], certificate: Path, name: str) -> None:
-    """A name that TLS cannot carry is an `OSError` like any other failed handshake."""
-
+def test_start_tls_with_invalid_server_name_raises_os_error(
+    run: Callable[[Any], Any], certificate: Path, name: str
+) -> None:
     async def main() -> None:
-        async with await tls_peer(server_context(certificate)) as port:
+        async with await starttls_server(server_context(certificate)) as port:
             stream = await connect("127.0.0.1", port)
             stream.write(b"STARTTLS\r\n")
             await read_exactly(stream, 14)
-            with pytest.raises(OSError):  # noqa: PT011 - the loops differ in their words
+            with pytest.raises(OSError):  # noqa: PT011 - the message depends on the event loop
                 await stream.start_tls(client_context(verified=True), name)
 
     run(main())
 
 
-def test_peer_without_tls(run: Callable[[Any], Any]) -> None:
-    """A peer that answers the handshake with text, or closes, is an `OSError`; nothing hangs."""
-
+def test_start_tls_raises_os_error_when_peer_replies_in_plaintext(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.read(100)
@@ -387,15 +373,13 @@ def test_peer_without_tls(run: Callable[[Any], Any]) -> None:
 
         async with Peer(serve) as port:
             stream = await connect("127.0.0.1", port)
-            with pytest.raises(OSError):  # noqa: PT011 - SSLError or a reset, as the loop has it
+            with pytest.raises(OSError):  # noqa: PT011 - SSLError or a reset, depending on the event loop
                 await stream.start_tls(client_context(verified=False), "mx.test")
 
     run(main())
 
 
-def test_cancelled_handshake(run: Callable[[Any], Any]) -> None:
-    """The caller bounds the handshake by cancelling it; the connection is then closed."""
-
+def test_cancelling_tls_handshake_closes_connection(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         closed = asyncio.Event()
 
@@ -415,31 +399,28 @@ def test_cancelled_handshake(run: Callable[[Any], Any]) -> None:
     run(main())
 
 
-def test_certificate_errors(certificate: Path, tmp_path: Path) -> None:
-    """A certificate, key or cipher string that cannot be used is named."""
+def test_tls_context_error_names_unusable_certificate_key_or_cipher(certificate: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"missing\.pem"):
         server_context(tmp_path / "missing.pem")
     with pytest.raises(ConfigError, match=r"missing\.key"):
         server_context(certificate, tmp_path / "missing.key")
-    nonsense = tmp_path / "nonsense.pem"
-    nonsense.write_text("nothing")
+    invalid_pem = tmp_path / "nonsense.pem"
+    invalid_pem.write_text("nothing")
     with pytest.raises(ConfigError, match=r"nonsense\.pem"):
-        server_context(nonsense)
+        server_context(invalid_pem)
     with pytest.raises(ConfigError, match="NOPE"):
         server_context(certificate, ciphers="NOPE")
     with pytest.raises(ConfigError, match=r"nonsense\.pem"):
-        client_context(verified=True, ca_file=nonsense)
+        client_context(verified=True, ca_file=invalid_pem)
 
 
-def test_old_tls_is_refused(certificate: Path) -> None:
-    """TLS 1.2 is the floor, 1.3 when asked for."""
+def test_minimum_tls_version_defaults_to_1_2(certificate: Path) -> None:
     assert server_context(certificate).minimum_version == ssl.TLSVersion.TLSv1_2
     assert server_context(certificate, min_version="1.3").minimum_version == ssl.TLSVersion.TLSv1_3
     assert client_context(verified=False).minimum_version == ssl.TLSVersion.TLSv1_2
 
 
-def test_listen_on_all_addresses() -> None:
-    """All addresses are one socket for each family, and the IPv6 one takes no IPv4."""
+def test_wildcard_listen_uses_separate_ipv4_and_ipv6_only_sockets() -> None:
     listeners = listen([], [0])
     try:
         assert listeners[0].ip == "0.0.0.0"
@@ -451,12 +432,11 @@ def test_listen_on_all_addresses() -> None:
             listener.sock.close()
 
 
-def test_listen_and_hand_down() -> None:
-    """A listener that another process inherits by its descriptor has the same address, accepts, and goes no further."""
+def test_listener_from_inherited_fd_keeps_address_and_accepts_connections() -> None:
     first, second = listen(["127.0.0.1", "127.0.0.2"], [0], implicit_tls=True)
-    handed_down = os.dup(first.sock.fileno())
-    os.set_inheritable(handed_down, True)
-    inherited = Listener.from_fd(handed_down, implicit_tls=True)
+    inherited_fd = os.dup(first.sock.fileno())
+    os.set_inheritable(inherited_fd, True)
+    inherited = Listener.from_fd(inherited_fd, implicit_tls=True)
     assert not inherited.sock.get_inheritable()
     assert (inherited.ip, inherited.port, inherited.implicit_tls) == ("127.0.0.1", first.port, True)
     assert str(second) == f"127.0.0.2:{second.port}"
@@ -468,14 +448,13 @@ def test_listen_and_hand_down() -> None:
     second.sock.close()
 
 
-def test_port_in_use() -> None:
-    """A port that is taken is named, and nothing stays open."""
-    [taken] = listen(["127.0.0.2"], [0])
-    with pytest.raises(OSError, match=rf"cannot listen on 127\.0\.0\.2:{taken.port}: Address already in use"):
-        listen(["127.0.0.1", "127.0.0.2"], [taken.port])
-    [free] = listen(["127.0.0.1"], [taken.port])
+def test_listen_on_port_in_use_names_address_and_closes_other_sockets() -> None:
+    [occupied] = listen(["127.0.0.2"], [0])
+    with pytest.raises(OSError, match=rf"cannot listen on 127\.0\.0\.2:{occupied.port}: Address already in use"):
+        listen(["127.0.0.1", "127.0.0.2"], [occupied.port])
+    [free] = listen(["127.0.0.1"], [occupied.port])
     free.sock.close()
-    taken.sock.close()
+    occupied.sock.close()
 
 
 FIB_TRIE = """Main:
@@ -494,8 +473,7 @@ FIB_TRIE = """Main:
 """
 
 
-def test_own_addresses(tmp_path: Path) -> None:
-    """The kernel's tables give this host's addresses, and neither its routes nor its broadcast addresses."""
+def test_local_networks_lists_host_addresses_but_not_routes_or_broadcasts(tmp_path: Path) -> None:
     (tmp_path / "fib_trie").write_text(FIB_TRIE)
     (tmp_path / "if_inet6").write_text("fd000000000000000000000000000002 04 40 00 82     eth0\n")
     networks = local_networks(tmp_path)
@@ -509,16 +487,15 @@ def test_own_addresses(tmp_path: Path) -> None:
     assert local_networks(tmp_path / "none") == ()
 
 
-def test_mail_leaves_from_no_link_local_address(tmp_path: Path) -> None:
-    """Nobody beyond the next router sees it, so its name is nobody's business."""
+def test_host_ips_exclude_link_local_addresses(tmp_path: Path) -> None:
+    """Remote servers never see a link-local address, so it cannot be a source IP."""
     (tmp_path / "fib_trie").write_text(FIB_TRIE)
     link_local = "fe8000000000000000fc00fffe000001 02 40 20 80     eth0\n"
     (tmp_path / "if_inet6").write_text(f"fd000000000000000000000000000002 04 40 00 82     eth0\n{link_local}")
     assert list_host_ips(tmp_path) == ["192.0.2.2", "fd00::2"]
 
 
-def test_this_hosts_addresses() -> None:
-    """On this host the loopback is own, and an address of the documentation nets is not."""
+def test_loopback_ips_are_local_and_bindable_but_documentation_ips_are_not() -> None:
     assert is_local_ip("127.0.0.1")
     assert not is_local_ip("203.0.113.5")
     assert can_bind("127.0.0.3")
@@ -536,8 +513,7 @@ def test_this_hosts_addresses() -> None:
         ("::10.0.0.1", True), ("::ffff:0:10.0.0.1", True), ("64:ff9b:1::a00:1", True), ("fec0::1", True),
     ],
 )  # fmt: skip
-def test_private_addresses(ip: str, private: bool) -> None:
-    """Private is what the Internet does not route, also when it hides in an IPv6 address."""
+def test_is_private_detects_unroutable_ips_including_ipv4_embedded_in_ipv6(ip: str, private: bool) -> None:
     assert is_private(ip) is private
 
 
@@ -564,8 +540,8 @@ def holders() -> Iterator[list[subprocess.Popen[str]]]:
                 pipe.close()
 
 
-def hold(holders: list[subprocess.Popen[str]], path: Path, count: int, wanted: int) -> int:
-    """Start a process that takes *wanted* of *count* slots; return how many it got."""
+def start_slot_holder(holders: list[subprocess.Popen[str]], path: Path, count: int, wanted: int) -> int:
+    """Start a process that tries to acquire *wanted* of *count* slots, and return how many it got."""
     arguments = [sys.executable, "-c", HOLDER, str(path), str(count), str(wanted)]
     process = subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     holders.append(process)
@@ -573,19 +549,19 @@ def hold(holders: list[subprocess.Popen[str]], path: Path, count: int, wanted: i
     return int(process.stdout.readline())
 
 
-def test_slots_hold_across_processes(tmp_path: Path, holders: list[subprocess.Popen[str]]) -> None:
-    """Two processes together never hold more slots than there are, and get exactly as many."""
+def test_connection_slot_limit_is_shared_across_processes(tmp_path: Path, holders: list[subprocess.Popen[str]]) -> None:
     path = tmp_path / "slots"
-    assert hold(holders, path, 10, 4) == 4
-    assert hold(holders, path, 10, 20) == 6
+    assert start_slot_holder(holders, path, 10, 4) == 4
+    assert start_slot_holder(holders, path, 10, 20) == 6
     slots = ConnectionSlots(path, 10)
     assert slots.acquire() is None
 
 
-def test_slots_of_a_killed_process_are_free_at_once(tmp_path: Path, holders: list[subprocess.Popen[str]]) -> None:
-    """`kill -9` gives a process's slots back without anybody's help."""
+def test_connection_slots_of_killed_process_are_freed_immediately(
+    tmp_path: Path, holders: list[subprocess.Popen[str]]
+) -> None:
     path = tmp_path / "slots"
-    assert hold(holders, path, 5, 5) == 5
+    assert start_slot_holder(holders, path, 5, 5) == 5
     slots = ConnectionSlots(path, 5)
     assert slots.acquire() is None
     holders[0].send_signal(signal.SIGKILL)
@@ -594,8 +570,7 @@ def test_slots_of_a_killed_process_are_free_at_once(tmp_path: Path, holders: lis
     assert slots.acquire() is None
 
 
-def test_slots_within_one_process(tmp_path: Path) -> None:
-    """One process never gets a slot twice, and gets back what it gave back; closing gives everything back."""
+def test_connection_slots_are_unique_and_reusable_within_one_process(tmp_path: Path) -> None:
     path = tmp_path / "slots"
     slots = ConnectionSlots(path, 3)
     held = {slots.acquire() for _ in range(3)}
@@ -612,21 +587,20 @@ def test_slots_within_one_process(tmp_path: Path) -> None:
     assert ConnectionSlots(tmp_path / "none", 0).acquire() is None
 
 
-def visit(host: str, port: int, path: str) -> bytes:
-    """Return everything the monitor answers to a GET."""
+def http_get(host: str, port: int, path: str) -> bytes:
+    """Return the monitor server's complete response to a GET request."""
     with socket.create_connection((host, port), 30) as client:
         client.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
         with client.makefile("rb") as file:
             return file.read()
 
 
-def test_visitors_that_vanish_print_nothing(capfd: pytest.CaptureFixture[str]) -> None:
-    """Whoever resets the connection to ``metrics-port`` does not put a traceback on the operator's terminal."""
-    started, go_on = threading.Event(), threading.Event()
+def test_monitor_server_prints_no_traceback_when_client_resets_connection(capfd: pytest.CaptureFixture[str]) -> None:
+    started, proceed = threading.Event(), threading.Event()
 
     def slow_page() -> MonitorResponse:
         started.set()
-        go_on.wait(MAX_WAIT_S)
+        proceed.wait(MAX_WAIT_S)
         return MonitorResponse(200, "text/plain", b"x" * 10_000_000)
 
     monitor = MonitorServer(
@@ -637,36 +611,34 @@ def test_visitors_that_vanish_print_nothing(capfd: pytest.CaptureFixture[str]) -
     started.wait(MAX_WAIT_S)
     client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     client.close()
-    go_on.set()
-    assert visit("127.0.0.1", monitor.port, "/live").endswith(b"alive")
+    proceed.set()
+    assert http_get("127.0.0.1", monitor.port, "/live").endswith(b"alive")
     monitor.close()
     assert capfd.readouterr().err == ""
 
 
-def test_a_page_that_cannot_be_read_is_answered(capfd: pytest.CaptureFixture[str]) -> None:
-    """The file of a worker that ends while ``/metrics`` is made gives 500, and no traceback."""
+def test_monitor_server_returns_500_without_traceback_when_page_fails(capfd: pytest.CaptureFixture[str]) -> None:
+    """This happens when a worker exits and its metrics file disappears while ``/metrics`` is being rendered."""
 
-    def gone() -> MonitorResponse:
+    def missing_page() -> MonitorResponse:
         raise FileNotFoundError("gone")
 
-    monitor = MonitorServer("127.0.0.1", 0, {"/metrics": gone})
-    assert b" 500 " in visit("127.0.0.1", monitor.port, "/metrics")
+    monitor = MonitorServer("127.0.0.1", 0, {"/metrics": missing_page})
+    assert b" 500 " in http_get("127.0.0.1", monitor.port, "/metrics")
     monitor.close()
     assert capfd.readouterr().err == ""
 
 
-def test_the_monitor_listens_on_ipv6() -> None:
-    """``metrics-port: [::1]:9100`` works."""
+def test_monitor_server_listens_on_ipv6() -> None:
     monitor = MonitorServer("::1", 0, {"/live": lambda: MonitorResponse(200, "text/plain", b"alive")})
-    assert visit("::1", monitor.port, "/live").endswith(b"alive")
+    assert http_get("::1", monitor.port, "/live").endswith(b"alive")
     monitor.close()
 
 
-def test_a_monitor_port_in_use_is_named() -> None:
-    """The error says which port it was."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        port = taken.getsockname()[1]
+def test_monitor_server_error_names_port_in_use() -> None:
+    with socket.socket() as occupied:
+        occupied.bind(("127.0.0.1", 0))
+        occupied.listen()
+        port = occupied.getsockname()[1]
         with pytest.raises(OSError, match=f"cannot listen on 127.0.0.1:{port}: "):
             MonitorServer("127.0.0.1", port, {})
