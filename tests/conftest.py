@@ -1,4 +1,4 @@
-"""Shared servers, and the rules that sort tests into the passes of ./scripts/test."""
+"""Shared server fixtures, timeouts, and the markers that follow from the fixtures and imports of a test."""
 
 from __future__ import annotations
 

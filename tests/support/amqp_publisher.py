@@ -1,7 +1,7 @@
-"""A program of somebody else, which publishes to the outbox by plain AMQP: no ``message_id``, no ``message-id``.
+"""A third-party publisher that writes to the outbox over plain AMQP, without ``message_id`` or ``message-id``.
 
-Every second message has to wait: it is for one of five slow sites, or for later. Each has a recipient of its own, and
-what the broker has not confirmed is not published again, so two arrivals are never the program's doing.
+Every second message has to wait, because it is for one of five slow sites or is scheduled for later. Each message has
+a unique recipient, and unconfirmed messages are not published again, so the publisher never causes a duplicate.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pamqp.commands import Basic
 
 from mtaq.model.times import format_time
 
-#: So many as fast as they can be sent, more than delivery may have in hand; then a pause behind each.
+#: The first messages are sent at full speed, to exceed delivery's prefetch. Each later one is followed by a pause.
 BURST = 300
 PAUSE_S = 1.0
 SENDERS = 8
@@ -26,7 +26,7 @@ CONFIRM_S = 30.0
 
 
 class _PropertiesWithoutId(Basic.Properties):
-    """Ignores the ``message_id`` that aiormq gives to a message without one."""
+    """Ignores the ``message_id`` that aiormq generates for a message without one."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         super().__setattr__(name, None if name == "message_id" else value)
@@ -43,7 +43,7 @@ async def publish_without_ids(address: str, queue: str, body: bytes, message_id:
 
 
 class AmqpPublisher:
-    """Publishes while the block lasts, whatever becomes of the broker.
+    """Publishes until the block exits, reconnecting after broker failures.
 
     Attributes:
         confirmed: Recipients whose message the broker has confirmed.
@@ -87,17 +87,17 @@ class AmqpPublisher:
                 await asyncio.sleep(0.5)
 
     async def _publish(self, channel: Any) -> None:
-        recipient, properties = _order(next(self._numbers))
+        recipient, properties = _make_message(next(self._numbers))
         body = orjson.dumps({"recipient": recipient, "mime": "Subject: other\r\n\r\nhello\r\n", **properties})
         async with asyncio.timeout(CONFIRM_S):
-            answer = await channel.basic_publish(
+            confirmation = await channel.basic_publish(
                 body, routing_key="outbox", mandatory=True, properties=_PropertiesWithoutId(delivery_mode=2)
             )
-        if isinstance(answer, Basic.Ack):
+        if isinstance(confirmation, Basic.Ack):
             self.confirmed.append(recipient)
 
 
-def _order(number: int) -> tuple[str, dict[str, Any]]:
+def _make_message(number: int) -> tuple[str, dict[str, Any]]:
     match number % 4:
         case 1:
             return f"o{number}@slow{number % 5}.test", {}

@@ -1,4 +1,4 @@
-"""Debian's Chromium for tests, as a person uses it: with or without scripts, light or dark, wide or on a phone."""
+"""Runs Debian's Chromium with or without JavaScript, in light or dark mode, and at desktop or phone size."""
 
 from __future__ import annotations
 
@@ -24,47 +24,45 @@ PHONE: ViewportSize = {"width": 390, "height": 844}
 
 
 def can_browse() -> bool:
-    """Is there a Chromium?"""
     return shutil.which("chromium") is not None
 
 
 @contextlib.contextmanager
 def chromium() -> Iterator[Browser]:
-    """Run the browser while the block lasts."""
     with sync_playwright() as playwright:
-        real: dict[str, str | float | bool] = {
+        environment: dict[str, str | float | bool] = {
             name: value for name, value in os.environ.items() if name not in ("LD_PRELOAD", "FAKETIME")
         }
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), env=real)
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), env=environment)
         try:
             yield browser
         finally:
             browser.close()
 
 
-def _is_complaint(said: ConsoleMessage) -> bool:
-    return said.type == "error" and "status of 422" not in said.text
+def _is_unexpected_error(message: ConsoleMessage) -> bool:
+    return message.type == "error" and "status of 422" not in message.text
 
 
 @contextlib.contextmanager
 def reader(
     browser: Browser, url: str, *, phone: bool = False, dark: bool = False, scripts: bool = True
 ) -> Iterator[Page]:
-    """Open the console for one person; whatever the browser complains of fails the test."""
+    """Open the console in a new browser context. Any JavaScript or console error fails the test."""
     context = browser.new_context(
         base_url=url, viewport=PHONE if phone else WIDE, device_scale_factor=2 if phone else 1, has_touch=phone,
         color_scheme="dark" if dark else "light", java_script_enabled=scripts, bypass_csp=False,
         ignore_https_errors=True,
     )  # fmt: skip
-    complaints: list[str] = []
+    errors: list[str] = []
     context.set_default_timeout(MAX_WAIT_S * 1000)
     page = context.new_page()
-    page.on("pageerror", lambda error: complaints.append(str(error)))
-    # A form with a mistake in it comes back with 422.
-    page.on("console", lambda said: complaints.append(said.text) if _is_complaint(said) else None)
+    page.on("pageerror", lambda error: errors.append(str(error)))
+    # A form that fails validation is returned with status 422.
+    page.on("console", lambda message: errors.append(message.text) if _is_unexpected_error(message) else None)
     try:
         yield page
-        assert not complaints, complaints
+        assert not errors, errors
     finally:
         _close_context(context, page)
 
@@ -78,16 +76,15 @@ def _close_context(context: BrowserContext, page: Page) -> None:
 
 
 def accessibility_violations(page: Page, **choice: object) -> list[dict[str, Any]]:
-    """
-    Return what axe-core finds that keeps people out: serious and critical findings, each with its first element.
+    """Return axe-core's serious and critical violations, each with its first element.
 
     Args:
-        choice: Of rules, as ``axe.run`` takes it; all without one.
+        choice: Options for ``axe.run`` that select rules. By default, all rules run.
     """
     page.evaluate(Path(AXE).read_text())
-    found = page.evaluate("choice => axe.run(document, {resultTypes: ['violations'], ...choice})", choice)
+    results = page.evaluate("choice => axe.run(document, {resultTypes: ['violations'], ...choice})", choice)
     return [
-        {"rule": each["id"], "help": each["help"], "where": each["nodes"][0]["html"][:200]}
-        for each in found["violations"]
-        if each["impact"] in ("serious", "critical")
+        {"rule": violation["id"], "help": violation["help"], "where": violation["nodes"][0]["html"][:200]}
+        for violation in results["violations"]
+        if violation["impact"] in ("serious", "critical")
     ]

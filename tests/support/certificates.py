@@ -1,4 +1,4 @@
-"""Certificates of any kind, made on the spot: what trustme makes are the good ones."""
+"""Generates arbitrary certificates, including the invalid ones that trustme cannot create."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NOW = datetime(2026, 1, 2, tzinfo=UTC)
 
 @dataclass(frozen=True)
 class Issued:
-    """A certificate, its key, and who signed it."""
+    """A certificate with its private key and issuer."""
 
     certificate: x509.Certificate
     key: Any
@@ -30,23 +30,22 @@ class Issued:
 
     @cached_property
     def der(self) -> bytes:
-        """The certificate."""
         return self.certificate.public_bytes(Encoding.DER)
 
     @cached_property
     def key_info(self) -> bytes:
-        """Its SubjectPublicKeyInfo."""
+        """The DER-encoded SubjectPublicKeyInfo."""
         info: bytes = self.key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
         return info
 
     @property
     def chain(self) -> list[bytes]:
-        """It and those above it."""
+        """The DER-encoded chain, leaf first."""
         return [self.der, *(self.issuer.chain if self.issuer is not None else ())]
 
     @property
     def pem(self) -> bytes:
-        """Key and chain, for a server."""
+        """The private key and the chain, as a server loads them."""
         key = self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         issued: Issued | None = self
         parts = [key]
@@ -56,7 +55,7 @@ class Issued:
         return b"".join(parts)
 
     def tlsa(self, usage: int, selector: int = 1, matching: int = 1) -> Tlsa:
-        """A record about it."""
+        """Return a TLSA record that matches this certificate."""
         data = self.der if selector == 0 else self.key_info
         if matching:
             data = (hashlib.sha256 if matching == 1 else hashlib.sha512)(data).digest()
@@ -74,18 +73,18 @@ def issue(
     key: Any = None,
     path_length: int | None = None,
 ) -> Issued:
-    """Make a certificate for *name*, signed *by* somebody or by itself."""
+    """Issue a certificate for *name*. It is self-signed unless *by* names an issuer."""
     key = key or ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-    begins = NOW - timedelta(days=400 if expired else 30)
+    valid_from = NOW - timedelta(days=400 if expired else 30)
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(by.certificate.subject if by is not None else subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(begins)
-        .not_valid_after(begins + timedelta(days=365))
+        .not_valid_before(valid_from)
+        .not_valid_after(valid_from + timedelta(days=365))
     )
     if authority:
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)

@@ -1,4 +1,4 @@
-"""A reception that checks what it takes, behind a proxy that may name any client, with a name server of the test's."""
+"""An SMTP server with mail authentication checks, a test DNS server, and PROXY protocol to simulate any client IP."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from tests.support.waiting import MAX_WAIT_S
 
 
 class CheckingRelay(Relay):
-    """``mtaq receive`` with all checks that need nobody but DNS.
+    """``mtaq receive`` with every check that needs only DNS.
 
     Attributes:
-        dns: Its name server; nothing of what it says is kept, except failures, for five seconds.
-        address: Of the queues.
+        dns: The DNS server. Only failures are cached, for five seconds.
+        address: The broker address.
     """
 
     def __init__(self, directory: Path, dns: DnsServer, *, address: str = "", **options: Any) -> None:
         self.dns = dns
         self.address = address or f"embedded://{directory / 'queue'}"
-        wanted: dict[str, Any] = {
+        defaults: dict[str, Any] = {
             "smtp_threads": 1,
             "smtp_range": "0.0.0.0/0;::/0",
             "smtp_proxy": "127.0.0.1",
@@ -44,10 +44,10 @@ class CheckingRelay(Relay):
             "dns_interval": 1,
             "dns_attempts": 2,
         }
-        super().__init__(directory, self.address, command="receive", **(wanted | options))
+        super().__init__(directory, self.address, command="receive", **(defaults | options))
 
     def run_command(self, *arguments: str) -> None:
-        """Run a verb for this instance."""
+        """Run an mtaq command with this relay's configuration."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
         subprocess.run(
             [sys.executable, "-m", "mtaq", *arguments, "--config", str(self.configuration)],
@@ -59,7 +59,7 @@ class CheckingRelay(Relay):
 def running_checks(
     directory: Path, *, address: str = "", local: str | None = None, **options: object
 ) -> Iterator[CheckingRelay]:
-    """Run one, with its name server, for which *local* is an address of its own."""
+    """Run a ``CheckingRelay`` and its DNS server. *local* is added as a local address."""
     with running_dns({}, ttl_s=0, negative_ttl_s=0) as dns:
         relay = CheckingRelay(directory, dns, address=address, **options)
         try:
@@ -74,34 +74,34 @@ def running_checks(
 
 
 def inbox(relay: CheckingRelay, queue: str = "inbox") -> Generator[dict[str, Any], None, None]:
-    """Yield what *relay* publishes, waiting for the next."""
+    """Yield the messages that *relay* publishes, blocking until each arrives."""
     return messages(relay.address, queue)
 
 
 def proxied(client_ip: str) -> bytes:
-    """Return the PROXY header of a client."""
+    """Return a PROXY protocol v1 header for *client_ip*."""
     ip = ipaddress.ip_address(client_ip)
-    ours = "192.0.2.25" if ip.version == 4 else "2001:db8::25"
-    return f"PROXY TCP{ip.version} {ip} {ours} 40112 25\r\n".encode()
+    server_ip = "192.0.2.25" if ip.version == 4 else "2001:db8::25"
+    return f"PROXY TCP{ip.version} {ip} {server_ip} 40112 25\r\n".encode()
 
 
 class Client(RawSmtpClient):
-    """A client with any address, that says EHLO and hands over one message."""
+    """A client that appears to connect from *client_ip*, and has already sent EHLO."""
 
     def __init__(self, port: int, client_ip: str = "192.0.2.1", helo: str = "client.test") -> None:
         super().__init__(port, begin=proxied(client_ip))
-        answer = self.say(f"EHLO {helo}")
-        if not answer.startswith("250"):
-            raise CommandRejected(answer)
+        reply = self.say(f"EHLO {helo}")
+        if not reply.startswith("250"):
+            raise CommandRejected(reply)
 
     def send_message(self, content: bytes, mail_from: str = "", recipient: str = "grace@example.com") -> str:
-        """Send *content*, whatever its octets are, and return the final reply."""
+        """Send arbitrary bytes as one message, and return the final reply."""
         for command in (f"MAIL FROM:<{mail_from}> BODY=BINARYMIME SMTPUTF8", f"RCPT TO:<{recipient}>"):
-            answer = self.say(command)
-            if not answer.startswith("250"):
-                raise CommandRejected(answer)
+            reply = self.say(command)
+            if not reply.startswith("250"):
+                raise CommandRejected(reply)
         return self.bdat(content)
 
 
 class CommandRejected(Exception):
-    """What cannot be said in SMTP, and the reply to it."""
+    """The server rejected EHLO, MAIL or RCPT. The argument is its reply."""

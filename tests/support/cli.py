@@ -1,6 +1,6 @@
-"""The verbs of ``mtaq`` in the test's own process: starting one for each costs more than all that it does.
+"""Runs mtaq commands in the test process, because starting an interpreter costs more than most commands do.
 
-For tests of what a verb does. Those of pipes, terminals and signals start the program.
+Tests of pipes, terminals and signals need a real subprocess instead.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from mtaq.cli.main import main
 
 
 def run_cli(*arguments: str, given: bytes = b"", environment: Mapping[str, str] | None = None) -> CompletedProcess[str]:
-    """Run ``mtaq`` with *arguments* and *given* on its standard input; of ours, it sees no ``MTAQ_`` variable."""
+    """Run ``mtaq`` with *given* on standard input. Inherited ``MTAQ_`` variables are hidden from it."""
     variables = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
-    with tempfile.TemporaryFile() as file:  # some verbs ask what kind of file it is
+    with tempfile.TemporaryFile() as file:  # some commands check the file type of stdin
         file.write(given)
         file.seek(0)
         output, errors = (io.TextIOWrapper(io.BytesIO(), "utf-8", newline="", write_through=True) for _ in range(2))

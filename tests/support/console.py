@@ -1,4 +1,4 @@
-"""A whole instance with its web console, as its operator has it: a script, mail hosts of several tempers, real mail."""
+"""A relay with its web console, a forwarding script, and MX hosts that accept, defer or reject mail."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from tests.support.dns_thread import running_dns
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
 from tests.support.queues import unique_name
 
-#: What a stranger writes to run something in a page.
+#: A cross-site scripting payload.
 SCRIPT = "<img src=x onerror=document.title='taken'><script>document.title='taken'</script>"
 
-#: Domain → its mail host, the host's address, and what it answers there.
+#: Domain → its MX host, that host's IP address, and the sink rules that apply there.
 HOSTS = {
     "example.com": ("mx1.example.com", "127.0.0.2", ()),
     "city.example": ("mail.city.example", "127.0.0.3", ("mail at=127.0.0.3 message=1 40%: outlook:rate",)),
@@ -41,15 +41,15 @@ HOSTS = {
 
 
 class ConsoleStack:
-    """The instance, its mail hosts, and people who write mail.
+    """The relay and its MX hosts, with helpers to send mail and call the API.
 
     Attributes:
-        url: Where the console is.
-        queues: Role → name of the queue.
+        url: The console's base URL.
+        queues: Queue names by role.
     """
 
-    def __init__(self, directory: Path, name_server: int, address: str = "", **options: Any) -> None:
-        """Prepare; without an *address* the queues are in *folder*, and at one they have names of their own."""
+    def __init__(self, directory: Path, dns_port: int, address: str = "", **options: Any) -> None:
+        """Use an embedded queue in *directory*, or uniquely named queues on the broker at *address*."""
         rules = [part for _, _, lines in HOSTS.values() for line in lines for part in ("--rule", line)]
         self.sink = Sink(directory, *rules)
         self.sink.arguments += ("--listen", f"127.0.0.2-5:{self.sink.port}")
@@ -61,7 +61,7 @@ class ConsoleStack:
         }  # fmt: skip
         self.relay = Relay(
             directory, self.address, www_port=self.www_port, smtp_threads=1, server_id="relay1",
-            delivery_port=self.sink.port, delivery_allow_private="true", dns_nameserver=f"127.0.0.1:{name_server}",
+            delivery_port=self.sink.port, delivery_allow_private="true", dns_nameserver=f"127.0.0.1:{dns_port}",
             **{f"rabbitmq_{role}": name for role, name in self.queues.items()}, **options,
         )  # fmt: skip
 
@@ -69,7 +69,7 @@ class ConsoleStack:
         self, *recipients: str, subject: str = "hello", sender: str = "ada@example.org", text: str = "",
         fields: Mapping[str, str] = MappingProxyType({}),
     ) -> None:  # fmt: skip
-        """Write one mail to *recipients*, with *fields* in its header section; it is accepted when this returns."""
+        """Send one message with the extra header *fields*, and assert that it is accepted."""
         mail = EmailMessage()
         mail["From"], mail["Subject"] = "ada@example.org", subject
         for name, value in fields.items():
@@ -78,82 +78,80 @@ class ConsoleStack:
         with smtplib.SMTP("127.0.0.1", self.relay.port, timeout=60) as client:
             client.ehlo()
             for command in (f"MAIL FROM:<{sender}>", *(f"RCPT TO:<{recipient}>" for recipient in recipients)):
-                code, told = client.docmd(command)
-                assert code == 250, told
-            code, told = client.data(mail.as_bytes(policy=SMTP))
-            assert code == 250, told
+                code, reply = client.docmd(command)
+                assert code == 250, reply
+            code, reply = client.data(mail.as_bytes(policy=SMTP))
+            assert code == 250, reply
 
     def arrived(self, recipient: str) -> bool:
-        """Has a mail host taken a message to *recipient*?"""
         return self.arrivals(recipient) > 0
 
     def arrivals(self, recipient: str) -> int:
-        """Return how many messages to *recipient* mail hosts have taken."""
+        """Return how many messages the MX hosts have accepted for *recipient*."""
         return sum(recipient in note["forward-paths"] for note in self.sink.notes())
 
     def api_get(self, path: str, token: str = "") -> Any:
-        """Return what the API answers, to the program with *token* if there is one."""
-        return self._answer(path, None, {"Authorization": f"Bearer {token}"} if token else {})
+        """Return the JSON response to a GET request, authenticated with *token* if given."""
+        return self._request(path, None, {"Authorization": f"Bearer {token}"} if token else {})
 
     def api_post(self, path: str, key: str = "", **values: Any) -> Any:
-        """Have the API do something, with *key* as the Idempotency-Key, and return its answer."""
+        """POST *values* with *key* as the Idempotency-Key, and return the JSON response."""
         headers = {"Content-Type": "application/json"} | ({"Idempotency-Key": key} if key else {})
-        return self._answer(path, json.dumps(values).encode(), headers)
+        return self._request(path, json.dumps(values).encode(), headers)
 
-    def _answer(self, path: str, body: bytes | None, headers: dict[str, str]) -> Any:
+    def _request(self, path: str, body: bytes | None, headers: dict[str, str]) -> Any:
         request = urllib.request.Request(f"{self.url}/api/v1/{path}", body, headers)
-        with urllib.request.urlopen(request, timeout=60) as answer:
-            return json.load(answer)
+        with urllib.request.urlopen(request, timeout=60) as response:
+            return json.load(response)
 
     def accepts_token(self, token: str) -> bool:
-        """Is the program with *token* let in?"""
         try:
             return bool(self.api_get("frame", token))
         except urllib.error.HTTPError:
             return False
 
     def waiting(self) -> int:
-        """Return how many messages wait for a later attempt."""
+        """Return the number of deferred messages."""
         return sum(queue["messages"] or 0 for queue in self.api_get("queues")["queues"] if queue["role"] == "waiting")
 
     def save(self, group: str, **fields: str) -> None:
-        """Save a new entry with the editor of a page."""
+        """Create a rule by submitting the form on the page *group*."""
         body = urlencode(fields | {"do": "save"}).encode()
-        with urllib.request.urlopen(f"{self.url}/{group}", body, timeout=60) as answer:
-            assert answer.status == 200
+        with urllib.request.urlopen(f"{self.url}/{group}", body, timeout=60) as response:
+            assert response.status == 200
 
     def is_open(self) -> bool:
-        """Does the console answer?"""
-        with contextlib.suppress(OSError), urllib.request.urlopen(self.url, timeout=20) as answer:
-            return bool(answer.status == 200)
+        """Return whether the console responds."""
+        with contextlib.suppress(OSError), urllib.request.urlopen(self.url, timeout=20) as response:
+            return bool(response.status == 200)
         return False
 
     def sees_all_processes(self) -> bool:
-        """Does the console hear reception and delivery? What they count before that, it never learns."""
+        """Return whether every worker reports to the console, which misses anything they counted earlier."""
         try:
-            return bool(sum(each["processes"] for each in self.api_get("frame")["instances"]) >= 3)
-        except urllib.error.HTTPError:  # only those who log in are told
+            return bool(sum(instance["processes"] for instance in self.api_get("frame")["instances"]) >= 3)
+        except urllib.error.HTTPError:  # the endpoint requires authentication
             return True
 
 
 @contextlib.contextmanager
 def console_stack(directory: Path, **options: Any) -> Iterator[ConsoleStack]:
-    """Run everything while the block lasts."""
+    """Run the relay, the DNS server, the sink and the forwarding script until the block exits."""
     zones: dict[str, Any] = {domain: {"MX": [[10, host]]} for domain, (host, _, _) in HOSTS.items()}
     zones |= {host: {"A": [ip]} for host, ip, _ in HOSTS.values()}
     with contextlib.ExitStack() as stack:
-        names = stack.enter_context(running_dns(zones))
-        there = ConsoleStack(directory, names.port, **options)
-        for program in (there.sink, there.relay):
+        dns = stack.enter_context(running_dns(zones))
+        console = ConsoleStack(directory, dns.port, **options)
+        for program in (console.sink, console.relay):
             stack.callback(program.cleanup)
             program.start()
-        there.relay.wait_ready()
-        command = [sys.executable, "-m", "mtaq.examples.inbox_to_outbox", "--address", there.address]
-        command += ["--inbox", there.queues["inbox"], "--outbox", there.queues["outbox"]]
+        console.relay.wait_ready()
+        command = [sys.executable, "-m", "mtaq.examples.inbox_to_outbox", "--address", console.address]
+        command += ["--inbox", console.queues["inbox"], "--outbox", console.queues["outbox"]]
         log = stack.enter_context((directory / "script.log").open("wb"))
         script = subprocess.Popen(command, cwd=ROOT, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
         stack.callback(script.wait)
         stack.callback(script.terminate)
-        wait_until(there.is_open, f"the console; {there.relay.log}")
-        wait_until(there.sees_all_processes, "the console to hear the others")
-        yield there
+        wait_until(console.is_open, f"the console; {console.relay.log}")
+        wait_until(console.sees_all_processes, "the workers to report to the console")
+        yield console

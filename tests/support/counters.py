@@ -1,4 +1,4 @@
-"""What delivery processes count together, in files that are gone when the test is."""
+"""Shared delivery counters backed by temporary files."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from mtaq.deliver.scheduler.counters import DeliveryCounters
 
 
 def new_counters(now: Callable[[], float] | None = None, *, processes: int = 1) -> DeliveryCounters:
-    """Return empty meters, by the event loop's clock unless *now* is given."""
-    with tempfile.TemporaryDirectory() as directory:  # what is mapped stays
-        meters = DeliveryCounters(Path(directory), Path(directory), min_processes=processes)
-    meters.now = now or asyncio.get_running_loop().time
-    return meters
+    """Return empty counters that use the event loop's clock, unless *now* is given."""
+    with tempfile.TemporaryDirectory() as directory:  # the memory mappings outlive the files
+        counters = DeliveryCounters(Path(directory), Path(directory), min_processes=processes)
+    counters.now = now or asyncio.get_running_loop().time
+    return counters

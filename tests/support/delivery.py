@@ -1,4 +1,4 @@
-"""Everything around delivery, in memory: queues, journal, claims, DNS, a log; and a service that stands among them."""
+"""The delivery service with in-memory fakes of its queues, journal, claims, DNS and log."""
 
 from __future__ import annotations
 
@@ -41,26 +41,26 @@ START = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 
 
 def options(**changes: Any) -> DeliverOptions:
-    """Return the options as built in, with short time-outs and no jitter.
+    """Return the default options, with short timeouts and no jitter.
 
     Transactions are not combined, because most tests use one ``outbox_json`` to stand for many different messages.
     """
-    quick = DeliveryTimeouts(connect=5, banner=5, ehlo=5, tls=5, auth=5, mail=5, rcpt=5, data=5, block=5, dot=5)
-    usual = DeliverOptions(
-        delivery_timeouts=quick, retry_jitter=0, delivery_allow_private=True, delivery_max_recipients=1
+    timeouts = DeliveryTimeouts(connect=5, banner=5, ehlo=5, tls=5, auth=5, mail=5, rcpt=5, data=5, block=5, dot=5)
+    defaults = DeliverOptions(
+        delivery_timeouts=timeouts, retry_jitter=0, delivery_allow_private=True, delivery_max_recipients=1
     )
-    return replace(usual, **changes)
+    return replace(defaults, **changes)
 
 
 def outbox_json(recipient: str = "bob@example.com", **properties: Any) -> dict[str, Any]:
-    """Return a small message for the outbox; ``message_id`` stands for ``message-id``."""
+    """Return a small outbox message. Underscores in property names become hyphens."""
     named = {name.replace("_", "-"): value for name, value in properties.items()}
     message = {"message-id": "test.1", "envelope": "ada@example.org", "mime": "Subject: hi\r\n\r\nhello\r\n"}
     return {**message, "recipient": recipient, **named}
 
 
 class Clock:
-    """Time that stands still until it is moved."""
+    """A clock that advances only when the test moves it."""
 
     def __init__(self) -> None:
         self.now = START
@@ -69,12 +69,11 @@ class Clock:
         return self.now
 
     def forward(self, seconds: float) -> None:
-        """Move on."""
         self.now += timedelta(seconds=seconds)
 
 
 class FakeConsumed:
-    """A message handed out by ``FakeQueues``."""
+    """A message that ``FakeQueues`` has dispatched to the consumer."""
 
     def __init__(
         self, queues: FakeQueues, body: bytes, *, publish_id: str, redelivered: bool, headers: Mapping[str, Any]
@@ -93,11 +92,9 @@ class FakeConsumed:
         self._queues = queues
 
     def ack(self) -> None:
-        """Settle."""
         self._settle("ack")
 
     def requeue(self) -> None:
-        """Give back."""
         self._settle("requeue")
 
     def _settle(self, how: str) -> None:
@@ -113,27 +110,26 @@ class FakeConsumed:
 
 @dataclass
 class Stored:
-    """A parcel in a queue."""
+    """A published message and its delay."""
 
     queue_message: QueueMessage
     delay_s: float
 
     @property
     def json(self) -> Any:
-        """The body, parsed."""
         return orjson.loads(self.queue_message.body)
 
 
 class FakeQueues:
-    """A broker in memory.
+    """An in-memory broker.
 
     Attributes:
-        stored: What was published, by queue.
+        stored: Published messages by queue.
         missing: Queues that do not exist.
-        not_declared: What ``declare`` raises, in turn, before it works.
-        most_bytes: Larger bodies are refused.
-        down: While true nothing can be published.
-        history: What happened, in order, shared with the journal.
+        not_declared: Exceptions that ``declare`` raises, one per call, before it succeeds.
+        max_bytes: Larger bodies are rejected.
+        down: While true, every publish fails.
+        history: The sequence of operations, shared with the journal.
     """
 
     def __init__(self, history: list[str]) -> None:
@@ -148,7 +144,6 @@ class FakeQueues:
         self._on_message: Callable[[QueueDelivery], None] | None = None
 
     async def publish(self, queue: str, queue_message: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
-        """Store, or fail as told."""
         assert timeout_s > 0
         await asyncio.sleep(0)
         if self.down:
@@ -161,18 +156,15 @@ class FakeQueues:
         self.stored[queue].append(Stored(queue_message, delay_s))
 
     def consume(self, queue: str, *, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> FakeQueues:
-        """Hand out from now on what ``hand_out`` is given."""
         assert (queue, prefetch) == ("outbox", 100)
         self._on_message = on_message
         self.consuming = True
         return self
 
     async def stop(self) -> None:
-        """End the consumption."""
         self.consuming = False
 
     async def declare(self, queue: str) -> None:
-        """Create a missing queue."""
         if self.not_declared:
             raise self.not_declared.pop(0)
         self.declared.append(queue)
@@ -186,7 +178,7 @@ class FakeQueues:
         redelivered: bool = False,
         headers: Mapping[str, Any] | None = None,
     ) -> FakeConsumed:
-        """Give a message to the consumer."""
+        """Pass a message to the consumer."""
         assert self._on_message is not None
         body = message if isinstance(message, bytes) else orjson.dumps(dict(message))
         consumed = FakeConsumed(
@@ -202,14 +194,12 @@ class FakeQueues:
 
 @dataclass
 class FakeEntry:
-    """An entry of the journal."""
-
     data: Mapping[str, Any]
     settled: bool = False
 
 
 class FakeJournal:
-    """A journal in memory; ``failures`` are raised before anything is recorded."""
+    """An in-memory journal. ``record`` raises each of ``failures`` once before it succeeds."""
 
     def __init__(self, history: list[str]) -> None:
         self.entries: dict[bytes, FakeEntry] = {}
@@ -219,7 +209,6 @@ class FakeJournal:
         self._history = history
 
     async def record(self, key: bytes, entry: Mapping[str, Any], *, settled: bool = False) -> None:
-        """Note it."""
         await asyncio.sleep(0)
         if self.failures:
             raise self.failures.pop(0)
@@ -227,12 +216,10 @@ class FakeJournal:
         self.entries[key] = FakeEntry(orjson.loads(orjson.dumps(dict(entry))), settled)
 
     def settle(self, key: bytes) -> None:
-        """Note that it is done."""
         self._history.append("settle")
         self.entries[key].settled = True
 
     async def look_up(self, key: bytes) -> JournalEntry | None:
-        """Tell."""
         self.asked += 1
         await asyncio.sleep(0)
         entry = self.entries.get(key)
@@ -240,7 +227,7 @@ class FakeJournal:
 
 
 class FakeClaims:
-    """Claims in memory."""
+    """In-memory message claims."""
 
     def __init__(self) -> None:
         self.held: set[bytes] = set()
@@ -250,58 +237,49 @@ class FakeClaims:
         self.equal: defaultdict[bytes, int] = defaultdict(int)
 
     def try_claim(self, key: bytes) -> bool:
-        """Claim."""
         if key in self.held:
             return False
         self.held.add(key)
         return True
 
     def release(self, key: bytes) -> None:
-        """Let go."""
         self.held.remove(key)
 
     def mark_possible_duplicate(self, key: bytes) -> None:
-        """Remember."""
         self.twins.add(key)
 
     def may_have_duplicate(self, key: bytes) -> bool:
-        """Look up."""
         return key in self.twins
 
     def mark_sending(self, key: bytes) -> None:
-        """Remember."""
         self.sending.add(key)
 
     def clear_sending(self, key: bytes) -> None:
-        """Forget."""
         self.sending.discard(key)
 
     def was_sending(self, key: bytes) -> bool:
-        """Look up."""
         return key in self.sending
 
     def mark_consumed(self, key: bytes) -> bool:
-        """Remember, and tell whether it was known."""
+        """Mark *key* as consumed, and return whether it already was."""
         known = key in self.here
         self.here.add(key)
         return known
 
     def increment_count(self, key: bytes) -> None:
-        """Count."""
         self.equal[key] += 1
 
     def get_count(self, key: bytes) -> int:
-        """Look up."""
         return self.equal[key]
 
 
 class FakeSlots:
-    """Connection slots in memory.
+    """In-memory connection slots.
 
     Attributes:
-        free: How many there are.
-        claims: What they are for.
-        elsewhere: Claims of other processes.
+        free: The total number of slots.
+        claims: The counter that each slot is claimed for.
+        elsewhere: The number of claims by other processes, by counter.
     """
 
     def __init__(self, free: int = 1 << 30) -> None:
@@ -312,7 +290,6 @@ class FakeSlots:
         self._numbers = itertools.count()
 
     def acquire(self) -> int | None:
-        """Take."""
         if len(self.held) >= self.free:
             return None
         slot = next(self._numbers)
@@ -320,12 +297,10 @@ class FakeSlots:
         return slot
 
     def release(self, slot: int) -> None:
-        """Give back."""
         self.held.remove(slot)
         self.claims.pop(slot, None)
 
     def claim_for(self, slot: int, counter: bytes, cap: int) -> bool:
-        """Count."""
         assert slot in self.held
         others = self.count_claimed(counter)
         if others < cap:
@@ -338,18 +313,18 @@ class FakeSlots:
 
 
 def live_rules(clock: Callable[[], datetime]) -> LiveRules:
-    """Return the runtime state of one process, without a database; empty."""
+    """Return an empty rule set that has no database."""
     return LiveRules(clock, lambda: None)
 
 
 def set_rules(control: LiveRules, kind: str, *entries: Any) -> None:
-    """Let *entries* be all that there are of *kind*."""
+    """Replace all rules of the type *kind* with *entries*."""
     control.replace(kind, build_index(kind, entries))
     control.notify_changed([kind])
 
 
 class FakeResolver:
-    """DNS in memory: MX hosts by domain, addresses by host; an exception in their place is raised."""
+    """In-memory DNS: MX hosts by domain, and addresses by host. A value that is an exception is raised."""
 
     def __init__(self) -> None:
         self.mx: dict[str, list[MxHost] | Exception] = {}
@@ -357,22 +332,21 @@ class FakeResolver:
         self.asked: list[str] = []
 
     def add(self, domain: str, *hosts: tuple[int, str, str]) -> None:
-        """Give *domain* MX hosts: preference, name, address."""
+        """Add MX hosts for *domain*, each as (preference, name, address)."""
         self.mx[domain] = [MxHost(preference, name) for preference, name, _ in hosts]
         self.ips |= {name: [ip] for _, name, ip in hosts}
 
     async def resolve_mx(self, domain: str) -> Sequence[MxHost]:
-        """Answer."""
         self.asked.append(domain)
-        found: Sequence[MxHost] = self._answer(self.mx, domain)
+        found: Sequence[MxHost] = self._look_up(self.mx, domain)
         return found
 
     async def addresses(self, host: str) -> Sequence[str]:
-        """Answer; an address is its own."""
+        """Resolve *host*. An IP address resolves to itself."""
         self.asked.append(host)
         if host[0].isdigit() or ":" in host:
             return [host]
-        found: Sequence[str] = self._answer(self.ips, host)
+        found: Sequence[str] = self._look_up(self.ips, host)
         return found
 
     async def search_addresses(self, host: str) -> Sequence[str]:
@@ -380,7 +354,7 @@ class FakeResolver:
         return await self.addresses(host)
 
     @staticmethod
-    def _answer(table: Mapping[str, Any], name: str) -> Any:
+    def _look_up(table: Mapping[str, Any], name: str) -> Any:
         answer = table.get(name, NoSuchDomain(f"{name} does not exist"))
         if isinstance(answer, Exception):
             raise answer
@@ -388,36 +362,34 @@ class FakeResolver:
 
 
 class Lines:
-    """A log sink that keeps its lines."""
+    """A log sink that collects its records."""
 
     def __init__(self) -> None:
         self.records: list[dict[str, Any]] = []
 
     def write(self, level: int, record: dict[str, Any]) -> None:
-        """Keep it."""
         self.records.append(record)
 
     def of(self, event: str) -> list[dict[str, Any]]:
-        """Lines of one event."""
+        """Return the records of one event type."""
         return [record for record in self.records if record["event"] == event]
 
 
 @functools.cache
 def unverified_context() -> ssl.SSLContext:
-    """TLS that looks at no certificate."""
     return client_context(verified=False)
 
 
 def network_context(**changes: Any) -> NetworkContext:
-    """Return what net says about addresses, and TLS contexts."""
+    """Return a network context that verifies no certificates by default."""
     context = unverified_context()
-    usual: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "is_own": is_local_ip,
         "is_private": is_private,
         "unverified_tls": context,
         "verified_tls": context,
     }
-    return NetworkContext(**{**usual, **changes})
+    return NetworkContext(**{**defaults, **changes})
 
 
 NAMES = DeliveryNames(
@@ -434,7 +406,7 @@ NAMES = DeliveryNames(
 
 @dataclass(kw_only=True)
 class DeliveryHarness:
-    """A delivery service and everything around it."""
+    """A delivery service whose dependencies default to fakes."""
 
     options: DeliverOptions = field(default_factory=options)
     names: DeliveryNames = NAMES
@@ -474,7 +446,7 @@ class DeliveryHarness:
     def _service(self) -> DeliveryService:
         events = EventLog(self.lines, node="test", clock=self.clock, level="debug")
         events.history = self.kept
-        tools = DeliveryResources(
+        resources = DeliveryResources(
             broker=self.queues,
             journal=self.shared_journal
             or DeliveryJournal(self.journal, self.claims, lambda: self.peer_may_have_sent()),
@@ -493,10 +465,10 @@ class DeliveryHarness:
             rng=random.Random(1),
             sleep=self.sleep or self._sleep,
         )
-        return DeliveryService(self.options, self.names, tools)
+        return DeliveryService(self.options, self.names, resources)
 
     async def _sleep(self, seconds: float) -> None:
-        """Take no time, but let others run."""
+        """Record the delay and yield to other tasks, without waiting that long."""
         self.slept.append(seconds)
         await asyncio.sleep(0.001)
 
@@ -508,7 +480,7 @@ class DeliveryHarness:
         await self.service.stop(grace_s=0.2)
 
     async def deliver(self, message: Mapping[str, Any] | bytes, **properties: Any) -> str:
-        """Hand out *message* and wait until it is settled; return how."""
+        """Dispatch *message*, wait until it is settled, and return ``ack`` or ``requeue``."""
         consumed: FakeConsumed = self.queues.dispatch(message, **properties)
         return await consumed.outcome()
 

@@ -1,6 +1,6 @@
 """One delivery process without a supervisor: ``python -m tests.support.delivery_worker CONFIGURATION NUMBER``.
 
-As many of them as are wanted share an instance, however few processors there are.
+Any number of them can share an instance, regardless of the CPU count.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 class DeliveryProcess:
-    """The test's end of such a process."""
+    """Starts and controls a delivery process."""
 
     def __init__(self, configuration: Path, number: int) -> None:
         self.log = configuration.with_suffix(f".{number}.log")
@@ -32,7 +32,7 @@ class DeliveryProcess:
             )  # fmt: skip
 
     def stop(self) -> None:
-        """End it in order."""
+        """Shut down gracefully, or kill the process after 20 seconds."""
         self.process.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(20)

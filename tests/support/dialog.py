@@ -3,19 +3,19 @@
 A dialog file is read line by line::
 
     # options: strict_addresses=false max_size_bytes=100     (overrides of ``DEFAULT_OPTIONS``)
-    # only: session                                          (cannot be arranged over a socket)
-    # only: direct                                           (in clear and without a proxy, where greetings are delayed)
-    # tls: always                                            (begins inside TLS; ``never``: begins in clear)
+    # only: session                                          (cannot be reproduced over a socket)
+    # only: direct                                           (plaintext without a proxy, where greetings are delayed)
+    # tls: always                                            (starts inside TLS; ``never``: starts in plaintext)
     C: EHLO client.test          send this line and CRLF; UTF-8
-    C! "a\\nb\\r\\n.\\r\\n"          send exactly these octets, a Python bytes literal without its b
-    S: 250-SIZE *                the next reply has such a line …
-    S: 250 *                     … and ends here; ``*`` stands for anything
-    S: <closed>                  no further reply: the server has closed
+    C! "a\\nb\\r\\n.\\r\\n"          send exactly these bytes: a Python bytes literal without the b prefix
+    S: 250-SIZE *                the next reply contains a matching line …
+    S: 250 *                     … and ends here; ``*`` is a wildcard
+    S: <closed>                  no further reply: the server has closed the connection
     T: starttls                  TLS handshake
-    M: 2                         messages accepted so far, where the transport knows
-    E: Mail(*ret='FULL'*         the last event of that name was this; ``*`` as above; session only
+    M: 2                         messages accepted so far, if the transport can tell
+    E: Mail(*ret='FULL'*         the last event of that type matches; session only
 
-Other lines beginning with ``#`` are remarks. A reply is matched by its first line's code and by text.
+Other lines beginning with ``#`` are comments. A reply is matched by its first line's code and by text.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ from mtaq.smtp.server_events import (
 from mtaq.smtp.server_options import SessionOptions
 from mtaq.smtp.server_session import ServerSession
 
-#: What a dialog may rely on unless its file says otherwise.
+#: The session options, unless the dialog file overrides them.
 DEFAULT_OPTIONS = SessionOptions(
     hostname="mx.test", max_size_bytes=1_000_000, max_recipients=100, strict_addresses=True, starttls=True
 )
 
-#: Who may log in; ``away`` is the name to which no answer is found.
+#: Valid credentials. The user name ``away`` simulates an unavailable authentication backend.
 USERS = {"user": "pencil", "test": "1234"}
 #: RFC 7677 §3.
 SCRAM_KEYS = {"user": derive_keys("pencil", salt=b64decode("W22ZaJ0SNY7soEsUEjb6gQ=="))}
@@ -56,26 +56,26 @@ SCRAM_NONCE = "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"
 
 
 class Transport(Protocol):
-    """How a dialog reaches a server."""
+    """The connection between a dialog and the server."""
 
     async def send(self, data: bytes) -> None:
-        """Send these octets in one write."""
+        """Send *data* in one write."""
 
     async def read_reply(self) -> list[str] | None:
-        """Return the lines of the next reply without CRLF; ``None`` when the server has closed."""
+        """Return the lines of the next reply without CRLF, or ``None`` if the server closed the connection."""
 
     async def start_tls(self) -> None:
-        """Make the TLS handshake after a 220."""
+        """Perform the TLS handshake after a 220 reply."""
 
     async def accepted(self) -> int | None:
-        """How many messages has the server accepted? ``None`` when unknown."""
+        """Return the number of accepted messages, or ``None`` if unknown."""
 
     async def asked(self) -> list[str] | None:
-        """What did the session ask so far? ``None`` when unknown."""
+        """Return the session's events so far, or ``None`` if unknown."""
 
 
 class Step(NamedTuple):
-    """One instruction of a dialog file: its kind (``C:``, ``C!``, ``S:`` …), its text, its line."""
+    """One instruction of a dialog file, with its kind (``C:``, ``C!``, ``S:`` …) and line number."""
 
     kind: str
     text: str
@@ -83,7 +83,7 @@ class Step(NamedTuple):
 
 
 class Dialog(NamedTuple):
-    """A dialog file, read."""
+    """A parsed dialog file."""
 
     options: SessionOptions
     only: str
@@ -92,14 +92,13 @@ class Dialog(NamedTuple):
 
 
 def read_dialog(path: Path) -> Dialog:
-    """Read a dialog file."""
     overrides: dict[str, object] = {}
     only, tls = "", "either"
     steps: list[Step] = []
     for number, line in enumerate(path.read_text("utf-8").splitlines(), 1):
         if line.startswith("# options:"):
             pairs = (word.partition("=") for word in line.removeprefix("# options:").split())
-            overrides = {key: _value(text) for key, _, text in pairs}
+            overrides = {key: _parse_value(text) for key, _, text in pairs}
         elif line.startswith("# only:"):
             only = line.removeprefix("# only:").strip()
             assert only in ("session", "direct"), path
@@ -108,16 +107,16 @@ def read_dialog(path: Path) -> Dialog:
             assert tls in ("always", "never"), path
         elif line and not line.startswith("#"):
             steps.append(Step(line[:2], line[2:].removeprefix(" "), number))
-    return Dialog(_options(overrides), only, tls, tuple(steps))
+    return Dialog(_build_options(overrides), only, tls, tuple(steps))
 
 
-def _value(text: str) -> object:
+def _parse_value(text: str) -> object:
     if "," in text:
         return tuple(word for word in text.split(",") if word)
     return {"true": True, "false": False}.get(text, int(text) if text.isdigit() else text)
 
 
-def _options(overrides: dict[str, object]) -> SessionOptions:
+def _build_options(overrides: dict[str, object]) -> SessionOptions:
     names = SessionOptions.__dataclass_fields__
     values = {name: overrides.get(name, getattr(DEFAULT_OPTIONS, name)) for name in names}
     assert set(overrides) <= set(names), overrides
@@ -125,20 +124,20 @@ def _options(overrides: dict[str, object]) -> SessionOptions:
 
 
 async def run_dialog(path: Path, transport: Transport) -> None:
-    """Play the client of a dialog file; raises ``AssertionError`` naming file and line where the server departs."""
-    wanted: list[str] = []
+    """Act as the client of a dialog file. A mismatch raises ``AssertionError`` with the file name and line."""
+    expected: list[str] = []
     for step in read_dialog(path).steps:
         where = f"{path.name}:{step.line}"
         if step.kind == "S:" and step.text != "<closed>":
-            wanted.append(step.text)
+            expected.append(step.text)
             if step.text[3:4] != "-":
-                _match(wanted, await transport.read_reply(), where)
-                wanted = []
+                _assert_reply(expected, await transport.read_reply(), where)
+                expected = []
         else:
-            await _play(step, transport, where)
+            await _run_step(step, transport, where)
 
 
-async def _play(step: Step, transport: Transport, where: str) -> None:
+async def _run_step(step: Step, transport: Transport, where: str) -> None:
     if step.kind == "C:":
         await transport.send(step.text.encode() + b"\r\n")
     elif step.kind == "C!":
@@ -154,7 +153,7 @@ async def _play(step: Step, transport: Transport, where: str) -> None:
     elif step.kind == "E:":
         await _check_event(step, transport, where)
     else:
-        raise AssertionError(f"{where}: {step.kind} is no instruction")
+        raise AssertionError(f"{where}: {step.kind} is not an instruction")
 
 
 async def _check_event(step: Step, transport: Transport, where: str) -> None:
@@ -163,20 +162,20 @@ async def _check_event(step: Step, transport: Transport, where: str) -> None:
         return
     name = step.text.partition("(")[0]
     events = [event for event in asked if event.startswith(name + "(")]
-    assert events, f"{where}: no {name} was asked"
-    assert _fits(events[-1], step.text), f"{where}: expected {step.text}, got {events[-1]}"
+    assert events, f"{where}: no {name} event occurred"
+    assert _matches(events[-1], step.text), f"{where}: expected {step.text}, got {events[-1]}"
 
 
-def _match(wanted: list[str], got: list[str] | None, where: str) -> None:
-    assert got is not None, f"{where}: closed, expected {wanted}"
+def _assert_reply(expected: list[str], got: list[str] | None, where: str) -> None:
+    assert got is not None, f"{where}: closed, expected {expected}"
     texts = [f"{line[:3]} {line[4:]}" for line in got]
-    for pattern in wanted:
+    for pattern in expected:
         plain = f"{pattern[:3]} {pattern[4:]}"
-        assert any(_fits(text, plain) for text in texts), f"{where}: expected {pattern}, got {got}"
+        assert any(_matches(text, plain) for text in texts), f"{where}: expected {pattern}, got {got}"
 
 
-def _fits(text: str, pattern: str) -> bool:
-    """Is *text* what *pattern* says, in which only ``*`` means anything but itself?"""
+def _matches(text: str, pattern: str) -> bool:
+    """Return whether *text* matches *pattern*, in which ``*`` is the only wildcard."""
     return fnmatch.fnmatchcase(text, re.sub(r"([\[?])", r"[\1]", pattern))
 
 
@@ -189,7 +188,7 @@ def respond(session: ServerSession, event: Event) -> None:
 
 
 def decide(event: Event) -> Reply:
-    """Say what the dialogs expect: anything is welcome but local-parts ``refused`` and ``later``, and wrong logins."""
+    """Accept everything except the local parts ``refused`` and ``later``, and invalid credentials."""
     if isinstance(event, StartTls):
         return codes.START_TLS
     if isinstance(event, MessageComplete):
@@ -208,21 +207,23 @@ def decide(event: Event) -> Reply:
 def _decide_login(event: PasswordLogin | ScramKeysRequest | ScramFinished) -> Reply:
     if event.user == "away":
         return codes.AUTH_TEMPORARY_FAILURE
-    right = event.ok if isinstance(event, ScramFinished) else isinstance(event, PasswordLogin) and _knows(event)
-    return codes.AUTH_SUCCEEDED if right else codes.LOGIN_FAILED
+    is_valid = (
+        event.ok if isinstance(event, ScramFinished) else isinstance(event, PasswordLogin) and _is_password_valid(event)
+    )
+    return codes.AUTH_SUCCEEDED if is_valid else codes.LOGIN_FAILED
 
 
-def _knows(login: PasswordLogin) -> bool:
+def _is_password_valid(login: PasswordLogin) -> bool:
     return USERS.get(login.user) == login.password
 
 
 class SessionTransport:
-    """A session object without a network.
+    """Drives a session object directly, without a network.
 
     Attributes:
-        messages: Content of each message accepted.
-        events: Everything asked so far.
-        said: Everything replied so far.
+        messages: The content of each accepted message.
+        events: All events so far.
+        said: All replies so far.
     """
 
     def __init__(self, options: SessionOptions, *, block_bytes: int = 0, secure: bool = False) -> None:
@@ -233,35 +234,35 @@ class SessionTransport:
         self.messages: list[bytes] = []
         self.events: list[Event] = []
         self._session.greet()
-        self._hear()
+        self._collect_replies()
 
     async def send(self, data: bytes) -> None:
         """Send in one write, or in blocks of ``block_bytes``."""
         size = self._block_bytes or len(data) or 1
         for start in range(0, len(data), size):
             self._session.receive_data(data[start : start + size])
-            self._work()
+            self._process_events()
 
-    def _work(self) -> None:
+    def _process_events(self) -> None:
         while (event := self._session.next_event()) is not None or self._session.must_send:
             if event is None:
-                self._hear()
+                self._collect_replies()
                 continue
             self.events.append(event)
             if isinstance(event, MessageComplete):
                 self.messages.append(event.content)
             respond(self._session, event)
-        self._hear()
+        self._collect_replies()
 
-    def _hear(self) -> None:
+    def _collect_replies(self) -> None:
         replies = self._session.data_to_send()
         self._output += replies
         self.said += replies
 
     async def read_reply(self) -> list[str] | None:
-        """Return the next reply already queued; there being none counts as closed only when the session finished."""
+        """Return the next queued reply. If there is none, the session must have finished."""
         if not self._output:
-            assert self._session.state == "finished", "no reply, and the session goes on"
+            assert self._session.state == "finished", "no reply, but the session is still open"
             return None
         lines: list[str] = []
         while not lines or lines[-1][3:4] == "-":
@@ -270,13 +271,11 @@ class SessionTransport:
         return lines
 
     async def start_tls(self) -> None:
-        """Let the session forget, as after a handshake."""
+        """Reset the session, as after a handshake."""
         self._session.reset_for_tls()
 
     async def accepted(self) -> int:
-        """How many messages were accepted."""
         return len(self.messages)
 
     async def asked(self) -> list[str]:
-        """Every event so far."""
         return [repr(event) for event in self.events]

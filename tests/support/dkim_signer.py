@@ -1,4 +1,4 @@
-"""Signs messages for tests: with any tags, as hostile signers do, and with any key."""
+"""Signs test messages with any key and any tags, including invalid ones."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def private_pem(key: rsa.RSAPrivateKey) -> bytes:
 
 
 def record(key: Key, extra: str = "") -> str:
-    """Return the TXT record of a key; *extra* are more tags, such as ``t=s;``."""
+    """Return the TXT record for *key*. *extra* holds additional tags, such as ``t=s;``."""
     if isinstance(key, Ed25519PrivateKey):
         return f"v=DKIM1; k=ed25519; {extra}p={base64.b64encode(key.public_key().public_bytes_raw()).decode()}"
     der = key.public_key().public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
@@ -51,7 +51,7 @@ def record(key: Key, extra: str = "") -> str:
 
 
 def sign(key: Key, digest: bytes) -> str:
-    """Return a signature of a SHA-256 in base64."""
+    """Sign a SHA-256 digest, and return the signature in base64."""
     if isinstance(key, Ed25519PrivateKey):
         value = key.sign(digest)
     else:
@@ -60,29 +60,28 @@ def sign(key: Key, digest: bytes) -> str:
 
 
 def signed(content: bytes, key: Key, tags: Mapping[str, str] | None = None) -> bytes:
-    """
-    Return *content* under a DKIM-Signature.
+    """Return *content* with a DKIM-Signature prepended.
 
     Args:
-        tags: In place of those that would be written; an empty one is left out.
+        tags: Overrides for the default tags. A tag with an empty value is omitted.
     """
     algorithm = "ed25519-sha256" if isinstance(key, Ed25519PrivateKey) else "rsa-sha256"
-    wanted = {
+    values = {
         "v": "1", "a": algorithm, "c": "relaxed/relaxed", "d": "example.com", "s": "s1", "l": "",
         "h": "from:to:subject", "bh": "?", "b": "?",
     } | dict(tags or {})  # fmt: skip
-    canonical = parse_canonicalization(wanted["c"] or "simple/simple")
+    canonical = parse_canonicalization(values["c"] or "simple/simple")
     start = content.index(b"\r\n\r\n") + 4
-    if wanted["bh"] == "?":
-        lengths = [int(wanted["l"])] if wanted["l"].isdigit() else []
+    if values["bh"] == "?":
+        lengths = [int(values["l"])] if values["l"].isdigit() else []
         body = compute_body_hashes(content, start, relaxed=canonical.relaxed_body, lengths=lengths)
         digest = body.prefixes.get(lengths[0], b"?" * 32) if lengths else body.full
-        wanted["bh"] = base64.b64encode(digest).decode()
-    b = wanted.pop("b")
-    wanted["b"] = ""  # now the last one
-    text = "; ".join(f"{name}={value}" for name, value in wanted.items() if value or name == "b")
+        values["bh"] = base64.b64encode(digest).decode()
+    b = values.pop("b")
+    values["b"] = ""  # moves the tag to the end
+    text = "; ".join(f"{name}={value}" for name, value in values.items() if value or name == "b")
     field = f"DKIM-Signature: {text}".encode()
-    names = tuple(name.strip().lower().encode() for name in wanted["h"].split(":"))
+    names = tuple(name.strip().lower().encode() for name in values["h"].split(":"))
     digest = SignedMessage(field + b"\r\n" + content).hash_signed_headers(0, names, relaxed=canonical.relaxed_header)
     return field + (sign(key, digest) if b == "?" else b).encode() + b"\r\n" + content
 
@@ -90,7 +89,7 @@ def signed(content: bytes, key: Key, tags: Mapping[str, str] | None = None) -> b
 def sealed(
     content: bytes, instance: int, key: Key, *, cv: str = "", domain: str = "", names: str = "from:to:subject"
 ) -> bytes:
-    """Return *content* under one more ARC set, of ``d=<instance>.example``, selector ``s1``."""
+    """Return *content* with another ARC set prepended, by default for ``d=<instance>.example`` and selector ``s1``."""
     domain = domain or f"{instance}.example"
     cv = cv or ("none" if instance == 1 else "pass")
     algorithm = "ed25519-sha256" if isinstance(key, Ed25519PrivateKey) else "rsa-sha256"
@@ -107,7 +106,7 @@ def sealed(
 
 
 def _seal_digest(content: bytes) -> bytes:
-    """What the seal at the top covers, written down without the code under test."""
+    """Compute the digest for the topmost seal, independently of the code under test."""
     import hashlib
 
     import dkim.canonicalization

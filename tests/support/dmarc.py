@@ -1,4 +1,4 @@
-"""DMARC as reception does it, one question after the other."""
+"""The SMTP server's DMARC check, with sequential DNS queries."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from mtaq.mailauth.lookup import DnsSteps
 def check_dmarc(
     content: bytes, *, spf: tuple[str, str] | None, dkim: Sequence[tuple[str, str]]
 ) -> DnsSteps[DmarcResult]:
-    """Check *content*; the rest is as for ``evaluate_dmarc``."""
-    claimed = find_author_domains(content)
-    if claimed.problem is not None:
-        return make_invalid_author_result(claimed.problem)
+    """Check *content*. The other arguments are passed to ``evaluate_dmarc``."""
+    authors = find_author_domains(content)
+    if authors.problem is not None:
+        return make_invalid_author_result(authors.problem)
     policies = []
-    for author in claimed.domains:
+    for author in authors.domains:
         policies.append((yield from find_policy(author, DmarcTree())))
     return (yield from evaluate_dmarc(policies, spf=spf, dkim=dkim))

@@ -1,9 +1,9 @@
-"""A name server for tests, on UDP and TCP of one loopback port.
+"""A DNS server for tests, listening on one loopback port over UDP and TCP.
 
-Zones have the form of the shared vectors: ``{"a.test": {"MX": [[10, "mx.a.test"]], "A": ["127.0.0.1"]}}``, where a
-word stands in place of a list of records, or of a whole name: ``SERVFAIL``, ``REFUSED``, ``FORMERR``, ``NXDOMAIN``,
-``NODATA``, ``SILENT`` (no answer at all). A name that is not listed, and has none below it, is NXDOMAIN.
-Zones may be changed while the server runs. What does not fit into the datagram that the question allows is truncated.
+Zones use the format of the conformance vectors: ``{"a.test": {"MX": [[10, "mx.a.test"]], "A": ["127.0.0.1"]}}``.
+A record list, or a name's whole entry, can be replaced by a status: ``SERVFAIL``, ``REFUSED``, ``FORMERR``,
+``NXDOMAIN``, ``NODATA`` or ``SILENT`` (no response). An unlisted name without listed subdomains is NXDOMAIN.
+Zones may be changed while the server runs. Responses that exceed the query's UDP payload size are truncated.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ import dns.rrset
 
 Zones = MutableMapping[str, Any]
 Wire = Callable[[bytes], Sequence[bytes]]
-"""Makes the octets of any number of answers from those of a question."""
+"""Turns a raw query into any number of raw responses."""
 
 
 class Query(NamedTuple):
-    """One question as it arrived: name in lower case without the last dot, type, and ``udp`` or ``tcp``."""
+    """A received query: the lowercase name without the trailing dot, the record type, and ``udp`` or ``tcp``."""
 
     name: str
     kind: str
@@ -35,21 +35,21 @@ class Query(NamedTuple):
 
 
 class DnsServer(asyncio.DatagramProtocol):
-    """Answers from *zones*; an asynchronous context manager.
+    """An asynchronous context manager that serves *zones*.
 
     Attributes:
-        queries: What was asked, in order.
-        truncated: Names whose answers do not fit into UDP: TC over UDP, whole over TCP.
-        forged: Names before whose true answer comes one with a wrong id and another with a wrong question.
-        without_edns: Answer FORMERR to EDNS, as old servers do.
-        lame: Refer to others instead of answering.
-        secure: Names that DNSSEC proves: their answers have AD when the question has (RFC 6840 §5.7).
-        follows_aliases: Add what an alias leads to; else the answer is the alias alone.
-        elsewhere: Names before whose true answer comes another from another port.
-        wire: Names whose answers are these octets, whatever they are, over UDP and TCP.
-        tcp: What happens to connections: ``answers``, ``stalls``, or is ``cut`` within the answer.
-        flags: Those of the last question.
-        gate: When clear, answers wait until it is set.
+        queries: The received queries, in order.
+        truncated: Names whose responses have the TC flag over UDP, and are complete over TCP.
+        forged: Names whose real response is preceded by one with a wrong ID and one with a wrong question.
+        without_edns: Respond to EDNS with FORMERR, as old servers do.
+        lame: Send a referral instead of an answer.
+        secure: DNSSEC-validated names. Their responses have the AD flag if the query does (RFC 6840 §5.7).
+        follows_aliases: Include the records of a CNAME's target, not only the CNAME.
+        elsewhere: Names whose real response is preceded by one from another port.
+        wire: Functions that produce the raw responses for a name, over both UDP and TCP.
+        tcp: TCP behaviour: ``answers``, ``stalls``, or ``cut`` (close in mid-response).
+        flags: The flags of the last query.
+        gate: Responses are held back while this event is clear.
     """
 
     def __init__(self, zones: Zones, *, host: str = "127.0.0.1", ttl_s: int = 300, negative_ttl_s: int = 60) -> None:
@@ -75,7 +75,7 @@ class DnsServer(asyncio.DatagramProtocol):
 
     async def __aenter__(self) -> Self:
         loop = asyncio.get_running_loop()
-        for _ in range(20):  # the same port must be free on both
+        for _ in range(20):  # the port must be free for both TCP and UDP
             self._server = await asyncio.start_server(self._serve_tcp, self.host, 0)
             self.port = self._server.sockets[0].getsockname()[1]
             try:
@@ -96,15 +96,13 @@ class DnsServer(asyncio.DatagramProtocol):
 
     @property
     def address(self) -> tuple[str, int]:
-        """What to give a resolver as its name server."""
         return self.host, self.port
 
     def count(self, name: str, kind: str) -> int:
-        """How often was this asked?"""
+        """Return how often this query was received."""
         return sum(query.name == name and query.kind == kind for query in self.queries)
 
     def datagram_received(self, data: bytes, addr: tuple[str | Any, int]) -> None:
-        """Answer one datagram."""
         task = asyncio.create_task(self._answer_udp(data, addr))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -115,11 +113,11 @@ class DnsServer(asyncio.DatagramProtocol):
         await self.gate.wait()
         name = _name_of(query)
         if name in self.elsewhere:
-            await self._answer_elsewhere(query, peer)
+            await self._answer_from_other_port(query, peer)
         if name in self.forged:
             for forgery in self._forgeries(query):
                 self._udp.sendto(forgery, peer)
-        for wire in self._wires(data, query, response, most=query.payload if query.edns >= 0 else 512):
+        for wire in self._encode_responses(data, query, response, max_bytes=query.payload if query.edns >= 0 else 512):
             self._udp.sendto(wire, peer)
 
     async def _serve_tcp(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -130,9 +128,9 @@ class DnsServer(asyncio.DatagramProtocol):
             await self.gate.wait()
             if self.tcp == "stalls":
                 await reader.read()
-            for wire in self._wires(data, query, response, most=65_535):
-                whole = len(wire).to_bytes(2, "big") + wire
-                writer.write(whole[:-1] if self.tcp == "cut" else whole)
+            for wire in self._encode_responses(data, query, response, max_bytes=65_535):
+                framed = len(wire).to_bytes(2, "big") + wire
+                writer.write(framed[:-1] if self.tcp == "cut" else framed)
                 await writer.drain()
         except (OSError, asyncio.IncompleteReadError):
             pass
@@ -140,11 +138,10 @@ class DnsServer(asyncio.DatagramProtocol):
             writer.close()
 
     def refuse_tcp(self) -> None:
-        """Close the TCP port."""
         self._server.close()
 
-    def _wires(
-        self, data: bytes, query: dns.message.Message, response: dns.message.Message | None, *, most: int
+    def _encode_responses(
+        self, data: bytes, query: dns.message.Message, response: dns.message.Message | None, *, max_bytes: int
     ) -> Sequence[bytes]:
         name = _name_of(query)
         if name in self.wire:
@@ -152,13 +149,13 @@ class DnsServer(asyncio.DatagramProtocol):
         if response is None:
             return []
         wire = response.to_wire(max_size=65_535)
-        if most < 65_535 and (name in self.truncated or len(wire) > most):
+        if max_bytes < 65_535 and (name in self.truncated or len(wire) > max_bytes):
             response.answer.clear()
             response.flags |= dns.flags.TC
             wire = response.to_wire(max_size=65_535)
         return [wire]
 
-    async def _answer_elsewhere(self, query: dns.message.Message, peer: tuple[str | Any, int]) -> None:
+    async def _answer_from_other_port(self, query: dns.message.Message, peer: tuple[str | Any, int]) -> None:
         loop = asyncio.get_running_loop()
         other, _ = await loop.create_datagram_endpoint(asyncio.DatagramProtocol, local_addr=(self.host, 0))
         other.sendto(dns.message.make_response(query, recursion_available=True).to_wire(), peer)
@@ -192,15 +189,15 @@ class DnsServer(asyncio.DatagramProtocol):
             if not isinstance(records, str):
                 response.answer.append(self._rrset(name, kind, records))
                 return response
-            return self._refuse(response, name, records)
+            return self._fill_negative(response, name, records)
         return response
 
-    def _refuse(self, response: dns.message.Message, name: str, word: str) -> dns.message.Message | None:
-        if word == "SILENT":
+    def _fill_negative(self, response: dns.message.Message, name: str, status: str) -> dns.message.Message | None:
+        if status == "SILENT":
             return None
-        if word != "NODATA":
-            response.set_rcode(dns.rcode.from_text(word))
-        if word in ("NODATA", "NXDOMAIN"):
+        if status != "NODATA":
+            response.set_rcode(dns.rcode.from_text(status))
+        if status in ("NODATA", "NXDOMAIN"):
             soa = f"ns.test. owner.test. 1 3600 600 86400 {self.negative_ttl_s}"
             zone = name.rpartition(".")[2] or "."
             response.authority.append(dns.rrset.from_text(zone + ".", self.negative_ttl_s, "IN", "SOA", soa))
@@ -216,11 +213,11 @@ class DnsServer(asyncio.DatagramProtocol):
         return dns.rrset.from_text_list(dns.name.from_text(name), self.ttl_s, dns.rdataclass.IN, kind, texts)
 
     def _forgeries(self, query: dns.message.Message) -> list[bytes]:
-        false_id = dns.message.make_response(query)
-        false_id.id = query.id ^ 1
+        wrong_id = dns.message.make_response(query)
+        wrong_id.id = query.id ^ 1
         other = dns.message.make_query("other.test", query.question[0].rdtype, id=query.id)
-        false_question = dns.message.make_response(other)
-        return [false_id.to_wire(), false_question.to_wire()]
+        wrong_question = dns.message.make_response(other)
+        return [wrong_id.to_wire(), wrong_question.to_wire()]
 
 
 def _name_of(query: dns.message.Message) -> str:
@@ -230,13 +227,13 @@ def _name_of(query: dns.message.Message) -> str:
 def _record_text(kind: str, record: Any) -> str:
     if kind == "TXT":
         parts = [record] if isinstance(record, (str, bytes)) else record
-        return " ".join(_quoted(part if isinstance(part, bytes) else part.encode()) for part in parts)
-    words = [str(word) for word in record] if isinstance(record, (list, tuple)) else [str(record)]
+        return " ".join(_quote(part if isinstance(part, bytes) else part.encode()) for part in parts)
+    words = [str(status) for status in record] if isinstance(record, (list, tuple)) else [str(record)]
     if kind in ("MX", "CNAME", "PTR", "NS"):
         words[-1] = words[-1].rstrip(".") + "."
     return " ".join(words)
 
 
-def _quoted(octets: bytes) -> str:
-    """Return *octets* as a string of a zone file (RFC 1035 §5.1)."""
-    return '"' + "".join(chr(o) if 32 <= o < 127 and o not in b'"\\' else f"\\{o:03d}" for o in octets) + '"'
+def _quote(data: bytes) -> str:
+    """Return *data* as a quoted zone file string (RFC 1035 §5.1)."""
+    return '"' + "".join(chr(o) if 32 <= o < 127 and o not in b'"\\' else f"\\{o:03d}" for o in data) + '"'

@@ -1,4 +1,4 @@
-"""The name server of ``tests.support.dns_server`` beside a test that waits for programs, in a thread of its own."""
+"""Runs the server of ``tests.support.dns_server`` in a thread, for synchronous tests."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from tests.support.waiting import MAX_WAIT_S
 
 
 @contextlib.contextmanager
-def running_dns(zones: Zones, **how: Any) -> Iterator[DnsServer]:
-    """Run a name server with *zones*, which may be replaced at any time: ``server.zones = …``."""
+def running_dns(zones: Zones, **options: Any) -> Iterator[DnsServer]:
+    """Serve *zones*, which can be replaced at any time by assigning to ``server.zones``."""
     started: Future[tuple[DnsServer, asyncio.AbstractEventLoop, asyncio.Event]] = Future()
 
     async def serve() -> None:
         stop = asyncio.Event()
-        async with DnsServer(zones, **how) as server:
+        async with DnsServer(zones, **options) as server:
             started.set_result((server, asyncio.get_running_loop(), stop))
             await stop.wait()
 

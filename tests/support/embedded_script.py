@@ -1,7 +1,7 @@
-"""A program with the embedded queue open in one of several ways, that publishes when it is told to.
+"""A program that opens the embedded queue in one of several ways, and publishes on request.
 
-Run as ``python -m tests.support.embedded_script WAY FOLDER``. For each number on stdin it publishes so many messages
-to ``outbox`` and writes ``confirmed`` once they are. ``WAY`` is a name in ``WAYS``.
+Run as ``python -m tests.support.embedded_script WAY DIRECTORY``, where ``WAY`` is a key of ``WAYS``. For each number
+on stdin, it publishes that many messages to ``outbox`` and then prints ``confirmed``.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from mtaq.client import connect, sync
 SIZE = 20_000
 
 
-def obey(*connections: sync.Queues) -> None:
-    """Publish by each connection in turn, until stdin ends."""
+def publish_on_request(*connections: sync.Queues) -> None:
+    """Publish over the connections in round-robin order, until stdin is closed."""
     print("ready", flush=True)
     for line in sys.stdin:
         for number in range(int(line)):
@@ -25,36 +25,35 @@ def obey(*connections: sync.Queues) -> None:
 
 
 def one_connection(address: str) -> None:
-    """As most scripts are."""
     with sync.connect(address) as queues:
-        obey(queues)
+        publish_on_request(queues)
 
 
 def two_connections(address: str) -> None:
-    """As a web server has them, with a thread for each request; one more comes and goes."""
+    """Keep two connections open, like a threaded web server, after opening and closing a third."""
     with sync.connect(address) as one, sync.connect(address) as two:
         with sync.connect(address):
             pass
-        obey(one, two)
+        publish_on_request(one, two)
 
 
 def async_and_sync(address: str) -> None:
-    """The asynchronous library beside the other."""
+    """Use the asynchronous and the synchronous client together."""
 
     async def main() -> None:
         async with connect(address):
             with sync.connect(address) as queues:
-                await asyncio.to_thread(obey, queues)
+                await asyncio.to_thread(publish_on_request, queues)
 
     asyncio.run(main())
 
 
 def backup(address: str) -> None:
-    """It reads the queue's files, as a backup does."""
+    """Read the queue's files while connected, as a backup would."""
     with sync.connect(address) as queues:
         for file in Path(address.removeprefix("embedded://")).iterdir():
             file.read_bytes()
-        obey(queues)
+        publish_on_request(queues)
 
 
 WAYS = {way.__name__: way for way in (one_connection, two_connections, async_and_sync, backup)}

@@ -1,8 +1,7 @@
-"""A mail host on loopback that misbehaves on request.
+"""An MX host on loopback with scriptable faults.
 
-A real server on a real socket: it reads commands, content by DATA or BDAT, and answers each *stage* with what the
-script of that connection says. Stages are ``banner``, the verbs in capitals, and ``content`` (the final dot, or the
-last BDAT chunk).
+It is a real server that accepts content by DATA or BDAT, and replies at each *stage* as the connection's script says.
+The stages are ``banner``, the SMTP verbs in upper case, and ``content`` (the final dot or the last BDAT chunk).
 """
 
 from __future__ import annotations
@@ -34,19 +33,19 @@ OK: dict[str, bytes] = {
 
 @dataclass(kw_only=True)
 class Script:
-    """What a connection is like.
+    """The server's behaviour on one connection.
 
     Attributes:
-        replies: Per stage: one answer for always, or several to be given in turn, of which the last repeats.
-        tls: With a context STARTTLS is announced and works.
-        break_tls: STARTTLS is announced and the handshake broken off.
-        drop: Stages at which the connection is closed in place of an answer.
-        stall: Stages that are never answered.
-        close_after: Stages after whose answer the connection is closed.
-        refuse_after_bytes: So many bytes of content are read and then ``early`` is said.
-        early: See above; when empty, nothing is said and nothing more read.
-        byte_pause_s: Answers go out byte by byte with this pause between.
-        idle_words: Said, unasked, behind the answer to each content.
+        replies: By stage, a fixed reply or a sequence of replies whose last one repeats.
+        tls: If set, STARTTLS is advertised and uses this context.
+        break_tls: Advertise STARTTLS, but abort the handshake.
+        drop: Stages at which the connection is closed without a reply.
+        stall: Stages that never get a reply.
+        close_after: Stages after whose reply the connection is closed.
+        refuse_after_bytes: Send ``early`` after reading this many bytes of content.
+        early: The premature reply. If it is empty, the server stops reading and sends nothing.
+        byte_pause_s: Send replies one byte at a time, with this pause in between.
+        idle_words: Unsolicited data that is sent after each reply to content.
         unknown_users: Addresses that are rejected at RCPT and left out of ``Mail.commands``.
     """
 
@@ -65,15 +64,14 @@ class Script:
 
 @dataclass(frozen=True)
 class Mail:
-    """A message that was accepted.
+    """An accepted message.
 
     Attributes:
-        connection: Number of the connection, from 0.
-        commands: MAIL and every RCPT, as they came.
-        content: Dots removed.
-        secure: It came by TLS.
-        client_ip: Where it came from.
-        accepted_at: By the monotonic clock.
+        connection: The index of the connection, starting at 0.
+        commands: The MAIL and RCPT commands, verbatim.
+        content: The content, without dot-stuffing.
+        secure: Whether STARTTLS was used.
+        accepted_at: The time on the monotonic clock.
     """
 
     connection: int
@@ -88,11 +86,11 @@ class FakeMx:
     """The server; ``async with`` starts and stops it.
 
     Attributes:
-        scripts: One per connection, the last for all further ones; may be changed while it runs.
-        mail: What was accepted.
-        dialogs: Commands of each connection, in order.
-        most_open: Most connections open at once.
-        secure: With a context TLS is spoken from the first octet.
+        scripts: One per connection; the last applies to all further connections. May be changed at run time.
+        mail: The accepted messages.
+        dialogs: The commands of each connection, in order.
+        peak_connections: The highest number of concurrent connections.
+        secure: If set, the server uses implicit TLS with this context.
     """
 
     def __init__(
@@ -126,13 +124,12 @@ class FakeMx:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def wait_for(self, condition: object, *, timeout_s: float = MAX_WAIT_S) -> None:
-        """Wait until *condition* (a function of nothing) is true; it is looked at whenever something happens here."""
+        """Wait until ``condition()`` is true. It is evaluated after every command, message and disconnect."""
         assert callable(condition)
         async with asyncio.timeout(timeout_s), self.changed:
             await self.changed.wait_for(condition)
 
-    async def tell(self) -> None:
-        """Something happened."""
+    async def _notify(self) -> None:
         async with self.changed:
             self.changed.notify_all()
 
@@ -153,15 +150,15 @@ class FakeMx:
         finally:
             self.open -= 1
             dialog.writer.transport.abort()
-            await self.tell()
+            await self._notify()
 
 
 class _Hangup(Exception):
-    """The script ends the connection."""
+    """The script closes the connection."""
 
 
 class _Dialog:
-    """One connection."""
+    """The server side of one connection."""
 
     def __init__(
         self, mx: FakeMx, number: int, script: Script, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -171,7 +168,7 @@ class _Dialog:
         self._number = number
         self._script = script
         self._reader = reader
-        self._given: defaultdict[str, int] = defaultdict(int)
+        self._reply_counts: defaultdict[str, int] = defaultdict(int)
         self._envelope: list[str] = []
         self._chunks = b""
         self._secure = False
@@ -181,13 +178,13 @@ class _Dialog:
         while True:
             line = (await self._reader.readuntil(b"\r\n"))[:-2].decode("utf-8", "replace")
             self._mx.dialogs[self._number].append(line)
-            await self._mx.tell()
-            await self._obey(line)
+            await self._mx._notify()
+            await self._handle_command(line)
 
-    async def _obey(self, line: str) -> None:
+    async def _handle_command(self, line: str) -> None:
         verb = line.split(" ", 1)[0].upper()
         if verb == "BDAT":
-            await self._take_chunk(line)
+            await self._receive_chunk(line)
             return
         if verb == "RCPT" and line.partition("<")[2].partition(">")[0] in self._script.unknown_users:
             await self._send(b"550 5.1.1 no such user\r\n")
@@ -198,13 +195,13 @@ class _Dialog:
             self._envelope.append(line)
         reply = await self._answer(verb)
         if verb == "DATA" and reply.startswith(b"354"):
-            await self._take_data()
+            await self._receive_data()
         elif verb == "STARTTLS" and reply.startswith(b"220"):
             await self._start_tls()
         elif verb == "QUIT":
             raise _Hangup
 
-    async def _take_data(self) -> None:
+    async def _receive_data(self) -> None:
         if self._script.refuse_after_bytes:
             await self._reader.readexactly(self._script.refuse_after_bytes)
             if not self._script.early:
@@ -217,7 +214,7 @@ class _Dialog:
             lines.append(line[1:] if line.startswith(b".") else line)
         await self._finish(b"".join(lines))
 
-    async def _take_chunk(self, line: str) -> None:
+    async def _receive_chunk(self, line: str) -> None:
         _, size, *last = line.split()
         self._chunks += await self._reader.readexactly(int(size))
         if last:
@@ -231,7 +228,7 @@ class _Dialog:
         if self._reply_to("content", peek=True).startswith(b"2"):
             peer = self.writer.get_extra_info("peername")[0]
             self._mx.mail.append(Mail(self._number, tuple(self._envelope), content, self._secure, peer))
-            await self._mx.tell()
+            await self._mx._notify()
         await self._answer("content")
         if self._script.idle_words:
             await self._send(self._script.idle_words)
@@ -261,9 +258,9 @@ class _Dialog:
             replies = OK["EHLO"].replace(b"250-PIPELINING", b"250-STARTTLS\r\n250-PIPELINING")
         if isinstance(replies, bytes):
             return replies
-        reply = replies[min(self._given[stage], len(replies) - 1)]
+        reply = replies[min(self._reply_counts[stage], len(replies) - 1)]
         if not peek:
-            self._given[stage] += 1
+            self._reply_counts[stage] += 1
         return reply
 
     @property

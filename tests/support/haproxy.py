@@ -1,4 +1,4 @@
-"""A real haproxy, as an operator would run it."""
+"""Runs a real HAProxy."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ defaults
 
 
 class Haproxy:
-    """One haproxy with a configuration of its own; a context manager that waits until it accepts connections."""
+    """A context manager that starts HAProxy and waits until it accepts connections."""
 
     def __init__(self, directory: Path, configuration: str, *, listens: tuple[tuple[str, int], ...]) -> None:
-        """Run *configuration* from *folder*; *listens* are the addresses that it binds."""
+        """*listens* are the addresses that *configuration* binds."""
         self._listens = listens
         self._path = directory / "haproxy.cfg"
         self._path.write_text(configuration)
@@ -40,7 +40,7 @@ class Haproxy:
         while not all(self._accepts(address) for address in self._listens):
             if self._process.poll() is not None or time.monotonic() > deadline:
                 self.__exit__()
-                raise AssertionError(f"haproxy does not run:\n{self._log.read_text()}")
+                raise AssertionError(f"haproxy did not start:\n{self._log.read_text()}")
             time.sleep(0.05)
         return self
 

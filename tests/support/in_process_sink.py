@@ -1,4 +1,4 @@
-"""A sink in the test's own process: it starts faster than a program, and is as real."""
+"""The server of ``mtaq sink`` inside the test process, which starts faster than a subprocess."""
 
 from __future__ import annotations
 
@@ -21,23 +21,19 @@ from mtaq.sink.server import SinkBuilder, start, stop
 
 
 class Notes:
-    """What a sink in a folder has kept.
-
-    Attributes:
-        folder: Its own.
-    """
+    """Reads the log and the messages that a sink has written to a directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.log = directory / "log"
 
     def lines(self, event: str = "") -> list[dict[str, Any]]:
-        """Return its log, or the lines about *event*."""
+        """Return the log records, optionally only those of *event*."""
         lines = [json.loads(line) for line in self.log.read_text().splitlines()]
         return [line for line in lines if event in ("", line["event"])]
 
     def notes(self) -> list[dict[str, Any]]:
-        """Return its note on each message."""
+        """Return the log record of each message."""
         return self.lines("message")
 
     def contents(self) -> list[bytes]:
@@ -46,11 +42,10 @@ class Notes:
 
 
 class RunningSink(Notes):
-    """The sink of ``mtaq sink`` in a thread, on a port of its own.
+    """A sink that runs in a thread, on a free loopback port.
 
     Attributes:
-        port: Where it listens on *ip*.
-        authority: Signs its certificates.
+        authority: The CA that signs its certificates.
     """
 
     def __init__(
@@ -77,11 +72,10 @@ class RunningSink(Notes):
 
     @property
     def open(self) -> int:
-        """Connections that are open."""
+        """The number of open connections."""
         return len(self._sink.connections)
 
     def stop(self) -> None:
-        """Close everything."""
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.run_until_complete(self._stop())
@@ -96,12 +90,12 @@ class RunningSink(Notes):
 
 
 class InProcessSink(Notes):
-    """The same in the test's own loop, on one address or several.
+    """A sink that runs in the test's event loop, on one or more IP addresses.
 
     Attributes:
-        port: Where it listens, on every address the same.
+        port: The port, which is the same on every address.
         sinks: One for each address.
-        authority: Signs their certificates.
+        authority: The CA that signs their certificates.
     """
 
     def __init__(self, directory: Path, port: int, sinks: Sequence[SinkHost], authority: SinkAuthority) -> None:
@@ -112,7 +106,7 @@ class InProcessSink(Notes):
 
     @property
     def open(self) -> int:
-        """Connections that are open."""
+        """The number of open connections."""
         return sum(len(sink.connections) for sink in self.sinks)
 
 
@@ -120,7 +114,7 @@ class InProcessSink(Notes):
 async def scripted(
     directory: Path, script: str, *, ips: Sequence[str] = ("127.0.0.1",), certificate: Path | None = None
 ) -> AsyncIterator[InProcessSink]:
-    """Serve a sink with *script*, which logs everything."""
+    """Run a sink with the fault *script* and full logging."""
     builder = _builder(directory, certificate, script, True, percent=100.0, seed=None)
     port, servers, sinks = 0, [], []
     for ip in ips:
@@ -143,6 +137,6 @@ def _builder(
     percent: float,
     seed: int | None,
 ) -> SinkBuilder:
-    record = SinkRecorder(maildir=directory / "mail", log=directory / "log", verbose=False, log_all=log_all)
+    recorder = SinkRecorder(maildir=directory / "mail", log=directory / "log", verbose=False, log_all=log_all)
     profile = Profile(hostname="sink.test", max_size_bytes=1_000_000, certificate=certificate)
-    return SinkBuilder(record, parse_script(text, "script"), profile, percent=percent, seed=seed)
+    return SinkBuilder(recorder, parse_script(text, "script"), profile, percent=percent, seed=seed)

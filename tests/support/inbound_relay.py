@@ -1,4 +1,4 @@
-"""The instance of docs/guide/inbound-smtp.md: a mail exchanger on one port, submission for users on two others."""
+"""The example relay of docs/guide/inbound-smtp.md, with one MX port and two submission ports."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ from tests.support.waiting import MAX_WAIT_S
 USER, PASSWORD = "ada@example.org", "Zeph1r, 2 wells"
 PASSWORD_HASH = "$5$tests$LQsrSVpcOgkar1R0S9Lh3z/K6rkelQoaz9LMx5MsLk/"  # openssl passwd -5
 
-#: The names of the example, of which each has a certificate.
+#: The host names in the example. Each has its own certificate.
 EXCHANGER, SUBMISSION = "mx.example.com", "mail.example.com"
 
 
 class InboundRelay(Relay):
-    """A reception with the guide's example, on ports of this machine.
+    """``mtaq receive`` with the guide's configuration, on free local ports.
 
     Attributes:
-        mx: The port of the mail exchanger.
-        submission: The port where users begin with STARTTLS.
-        secure: The port with TLS from the first byte.
-        authority: PEM file of who signed all certificates.
-        trust: A client's context that believes it.
-        address: Of the queues.
+        mx: The MX port.
+        submission: The submission port with STARTTLS.
+        secure: The submission port with implicit TLS.
+        authority: The PEM file of the CA that signed all certificates.
+        trust: A client context that trusts this CA.
+        address: The broker address.
     """
 
     def __init__(self, directory: Path, address: str = "", **options: object) -> None:
@@ -50,11 +50,11 @@ class InboundRelay(Relay):
             issued.private_key_pem.write_to_path(str(directory / f"{name}.key"))
         (directory / "users").write_text(f"{USER}:{PASSWORD_HASH}\n")
         del self.options["smtp-hostname"]
-        self.options |= example("inbound-smtp.md", "smtp-relay@25", self._here())
+        self.options |= example("inbound-smtp.md", "smtp-relay@25", self._substitutions())
         self.options |= {key.replace("_", "-"): value for key, value in options.items()}
 
-    def _here(self) -> dict[str, object]:
-        """What the example says → what it is on this machine."""
+    def _substitutions(self) -> dict[str, object]:
+        """Map the example's ports and paths to those of this test."""
         return {
             "smtp-port: 25,587": f"smtp-port: {self.mx},{self.submission}",
             "smtp-secure-port: 465": f"smtp-secure-port: {self.secure}",
@@ -65,7 +65,7 @@ class InboundRelay(Relay):
         }
 
     def local(self, *arguments: str) -> None:
-        """Run ``mtaq local`` for this instance."""
+        """Run ``mtaq local`` with this relay's configuration."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
         subprocess.run(
             [sys.executable, "-m", "mtaq", "local", *arguments, "--config", str(self.configuration)],
@@ -74,7 +74,7 @@ class InboundRelay(Relay):
 
 
 def messages(address: str, queue: str) -> Generator[dict[str, Any], None, None]:
-    """Yield the JSON of each message of *queue*, waiting for the next; each is taken out."""
+    """Consume *queue* and yield each message's JSON, blocking until the next one arrives."""
     with connect(address) as queues:
         for message in queues.consume(queue):
             message.ack()

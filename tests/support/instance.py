@@ -1,4 +1,4 @@
-"""Whole programs for tests: a relay instance and a sink, started as an operator starts them."""
+"""Runs a relay or a sink as a subprocess, the way an operator starts it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def wait_until(condition: Any, what: str, deadline_s: float = MAX_WAIT_S) -> Any:
-    """Return the first true value of *condition*; fail the test when there is none in time."""
+    """Poll *condition* and return its first true value. On timeout, fail with a message that names *what*."""
     deadline = time.monotonic() + deadline_s
     while True:
         value = condition()
@@ -52,7 +52,7 @@ class JsonLines:
 
 
 class Program:
-    """One program of mtaq, its output in a file."""
+    """An mtaq subprocess whose output goes to a log file."""
 
     def __init__(self, directory: Path, name: str, *arguments: str) -> None:
         self.name = name
@@ -64,7 +64,6 @@ class Program:
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start it."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
@@ -73,22 +72,22 @@ class Program:
             )  # fmt: skip
 
     def stop(self) -> int:
-        """Ask it to stop, and return its exit status."""
+        """Send SIGTERM and return the exit status."""
         assert self.process is not None
         self.process.terminate()
         return self.wait()
 
     def wait(self, timeout_s: float = MAX_WAIT_S) -> int:
-        """Wait for its end and return its exit status."""
+        """Wait for the process to exit, and return its status."""
         assert self.process is not None
         try:
             return self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             os.killpg(self.process.pid, signal.SIGKILL)
-            raise AssertionError(f"{self.name} does not end; its log:\n{self.log.read_text()[-4000:]}") from None
+            raise AssertionError(f"{self.name} did not exit; its log:\n{self.log.read_text()[-4000:]}") from None
 
     def cleanup(self) -> None:
-        """Leave nothing running, whatever happened."""
+        """Stop the process if it is still running, and kill its process group."""
         if self.process is None:
             return
         if self.process.poll() is None:
@@ -101,7 +100,7 @@ class Program:
 
 
 class Relay(Program):
-    """``mtaq run`` (or another verb) with a configuration of its own."""
+    """``mtaq run``, or another *command*, with its own configuration file."""
 
     def __init__(
         self, directory: Path, address: str, *, command: str = "run", name: str = "relay", **options: object
@@ -125,22 +124,20 @@ class Relay(Program):
         super().__init__(directory, name, command, "--config", str(self.configuration))
 
     def write_configuration(self) -> None:
-        """Write the options to the configuration file."""
         self.configuration.write_text("".join(f"{key}: {value}\n" for key, value in self.options.items()))
 
     def start(self) -> None:
-        """Write the configuration and start."""
         self.write_configuration()
         super().start()
 
     def greeting(self) -> str:
-        """Return the first line a client is told now, or nothing."""
+        """Connect and return the SMTP greeting, or an empty string on failure."""
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port), timeout=5) as client:
             return client.recv(1000).decode()
         return ""
 
     def wait_ready(self) -> None:
-        """Wait until mail is taken and all workers have a broker."""
+        """Wait until the relay accepts mail and all workers are connected to the broker."""
 
         def ready() -> bool:
             assert self.process is not None
@@ -150,7 +147,7 @@ class Relay(Program):
         wait_until(ready, "the relay to be ready: " + str(self.log))
 
     def health(self) -> bool:
-        """Ask ``/ready``."""
+        """Return whether ``/ready`` responds with 200."""
         request = b"GET /ready HTTP/1.0\r\n\r\n"
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.metrics_port), 5) as client:
             client.sendall(request)
@@ -158,11 +155,11 @@ class Relay(Program):
         return False
 
     def events(self, name: str = "") -> list[dict[str, Any]]:
-        """Return the log's events, or those called *name*."""
+        """Return the logged events, optionally only those called *name*."""
         return [event for event in self._lines.read(self.log) if not name or event.get("event") == name]
 
     def cleanup(self) -> None:
-        """Leave nothing running; what it has logged must be declared."""
+        """Stop the relay, and assert that it logged only declared events and fields."""
         super().cleanup()
         declared = {event.name: {"at", "event", "level", "node", *event.fields.split()} for event in EVENTS}
         lines = self.events() if self.log.exists() else []
@@ -170,19 +167,19 @@ class Relay(Program):
         assert not [line for line in undeclared if len(line) > 1], undeclared
 
     def worker_pids(self, role: str) -> list[int]:
-        """Return the process ids of the living workers of *role*."""
+        """Return the PIDs of the running workers of *role*."""
         pids = [event["pid"] for event in self.events("worker.started") if event["role"] == role]
         return [pid for pid in pids if Path(f"/proc/{pid}").exists()]
 
 
 class Sink(Program):
-    """``mtaq sink``, noting every message it takes."""
+    """``mtaq sink``, logging every message that it accepts."""
 
     def __init__(self, directory: Path, *arguments: str, keep: bool = True) -> None:
         self.port = free_port()
         self.noted = directory / "sink.jsonl"
         self.maildir = directory / "sink"
-        keeping = ["--maildir", str(self.maildir)] if keep else ["--discard"]
+        storage = ["--maildir", str(self.maildir)] if keep else ["--discard"]
         super().__init__(
             directory,
             "sink",
@@ -191,12 +188,12 @@ class Sink(Program):
             f"127.0.0.1:{self.port}",
             "--log",
             str(self.noted),
-            *keeping,
+            *storage,
             *arguments,
         )
 
     def start(self) -> None:
-        """Start, and wait until it listens."""
+        """Start the sink and wait until it listens."""
         super().start()
 
         def listens() -> bool:
@@ -208,10 +205,10 @@ class Sink(Program):
         wait_until(listens, "the sink to listen")
 
     def notes(self) -> list[dict[str, Any]]:
-        """Return what it noted, a message each; a line being written is left out."""
+        """Return the log record of each message, ignoring an incomplete last line."""
         return self._lines.read(self.noted) if self.noted.exists() else []
 
     def contents(self) -> list[bytes]:
-        """Return the content of every message it keeps."""
+        """Return the content of every stored message."""
         directory = self.maildir / "new"
         return [path.read_bytes() for path in sorted(directory.iterdir())] if directory.exists() else []

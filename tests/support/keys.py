@@ -1,4 +1,4 @@
-"""Private keys for tests, as PEM; made once for each process."""
+"""Private keys in PEM format, generated once per process."""
 
 from __future__ import annotations
 
@@ -12,27 +12,26 @@ from tests.support.dkim_signer import ed25519_key, record, rsa_key
 
 @cache
 def rsa_pem(bits: int = 2048) -> str:
-    """An RSA key in PKCS #8."""
+    """Return an RSA key in PKCS #8 format."""
     return rsa_key(bits).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
 
 
 @cache
 def ed25519_pem() -> str:
-    """An Ed25519 key."""
     return ed25519_key().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
 
 
 @cache
 def signing_key(pem: str) -> SigningKey:
-    """Read once: that takes its time."""
+    """Parse a key. The result is cached because parsing is slow."""
     return load_key(pem)
 
 
 def rsa_record(bits: int = 2048) -> str:
-    """What is published for ``rsa_pem``."""
+    """Return the DKIM TXT record for ``rsa_pem``."""
     return record(rsa_key(bits))
 
 
 def ed25519_record() -> str:
-    """What is published for ``ed25519_pem``."""
+    """Return the DKIM TXT record for ``ed25519_pem``."""
     return record(ed25519_key())

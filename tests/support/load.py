@@ -1,7 +1,7 @@
-"""A load with a ledger: sends messages over SMTP and notes which were answered 250.
+"""An SMTP load generator that records which messages were accepted.
 
-Each message has recipients of its own, so that whatever arrives can be told apart. A message that is refused or whose
-connection breaks is not sent again: only what was promised counts.
+Each message has unique recipients, so every arrival can be identified. A message is not sent again after a rejection or
+a broken connection: only accepted mail counts.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from tests.support.instance import Sink
 
 @dataclass
 class Ledger:
-    """What the relay said.
+    """The relay's responses to the load.
 
     Attributes:
-        accepted: Recipients whose message was answered 250.
-        refused: Replies to messages that were not, and how often.
-        broken: Connections that ended in the middle of a transaction.
+        accepted: Recipients whose message got a 250 reply.
+        refused: The number of rejections, by reply code.
+        broken: The number of connections that were lost in mid-session.
     """
 
     accepted: list[str] = field(default_factory=list)
@@ -57,13 +57,13 @@ class Load:
         self._tasks = [asyncio.create_task(self._session()) for _ in range(sessions)]
 
     async def stop(self) -> Ledger:
-        """Let the messages under way finish, and return the ledger."""
+        """Let the messages in flight finish, and return the ledger."""
         self._running = False
         await asyncio.gather(*self._tasks)
         return self.ledger
 
     async def sent(self, count: int) -> None:
-        """Wait until *count* messages have been answered 250."""
+        """Wait until *count* recipients have been accepted."""
         while len(self.ledger.accepted) < count:
             await asyncio.sleep(0.05)
 
@@ -75,14 +75,14 @@ class Load:
                 await asyncio.sleep(0.05)
                 continue
             try:
-                await self._talk(reader, writer)
+                await self._send_messages(reader, writer)
             except (OSError, EOFError):
                 self.ledger.broken += 1
                 await asyncio.sleep(0.05)
             finally:
                 writer.transport.abort()
 
-    async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _send_messages(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if (await read_reply(reader))[:3] != "220":
             await asyncio.sleep(0.2)
             return
@@ -94,7 +94,7 @@ class Load:
             writer.write(envelope)
             replies = [await read_reply(reader) for _ in range(2 + len(recipients))]
             if replies[-1][:3] != "354":
-                self._note(replies[-1])
+                self._record_rejection(replies[-1])
                 return
             writer.write(b"Subject: " + recipients[0].encode() + b"\r\n\r\n" + self._line * self._lines + b".\r\n")
             final = await read_reply(reader)
@@ -102,12 +102,12 @@ class Load:
                 self.ledger.accepted += recipients
                 await asyncio.sleep(self._pause_s)
             else:
-                self._note(final)
+                self._record_rejection(final)
                 await asyncio.sleep(0.05)
         with contextlib.suppress(OSError, EOFError):
             await self._command(reader, writer, b"QUIT\r\n")
 
-    def _note(self, reply: str) -> None:
+    def _record_rejection(self, reply: str) -> None:
         key = reply[:9]
         self.ledger.refused[key] = self.ledger.refused.get(key, 0) + 1
 
@@ -118,32 +118,33 @@ class Load:
 
 
 def wait_for_arrivals(promised: Collection[str], sink: Sink, *, patience_s: float = 150) -> dict[str, list[float]]:
-    """Return when the mail of each recipient came to *sink*, once there is some for everybody in *promised*.
+    """Wait until every recipient in *promised* has mail at *sink*, and return the arrival times by recipient.
 
-    As long as something comes it may take any time; after *patience_s* without anything the rest counts as lost.
+    There is no overall timeout. After *patience_s* without progress, the remaining messages count as lost.
     """
-    came_at, missing = time.monotonic(), len(promised) + 1
+    progress_at, missing = time.monotonic(), len(promised) + 1
     while True:
         arrivals: dict[str, list[float]] = {}
-        for note in sink.notes():
-            for recipient in note["forward-paths"]:
-                arrivals.setdefault(recipient, []).append(datetime.fromisoformat(note["time"]).timestamp())
+        for record in sink.notes():
+            for recipient in record["forward-paths"]:
+                arrivals.setdefault(recipient, []).append(datetime.fromisoformat(record["time"]).timestamp())
         lost = set(promised) - arrivals.keys()
         if not lost:
             return arrivals
         if len(lost) < missing:
-            came_at, missing = time.monotonic(), len(lost)
-        shown = sorted(lost)[:10]
-        assert time.monotonic() - came_at < patience_s, f"{len(lost)} of {len(promised)} promised are lost: {shown}"
+            progress_at, missing = time.monotonic(), len(lost)
+        sample = sorted(lost)[:10]
+        assert time.monotonic() - progress_at < patience_s, (
+            f"{len(lost)} of {len(promised)} accepted messages are lost: {sample}"
+        )
         time.sleep(0.25)
 
 
 async def read_reply(reader: asyncio.StreamReader) -> str:
-    """
-    Read one reply, all its lines.
+    """Read one complete, possibly multiline, reply.
 
     Raises:
-        EOFError: The connection ended.
+        EOFError: The connection was closed.
     """
     lines = []
     while True:

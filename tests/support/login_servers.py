@@ -1,6 +1,6 @@
-"""Real servers that know who may log in, each private to a test: slapd, freeradius, a system account, a web server.
+"""Real authentication backends, each private to a test: slapd, FreeRADIUS, a system account and a web server.
 
-All of them listen on free ports of loopback and keep their files in a folder that the test gives.
+The servers listen on free loopback ports, and keep their files in a directory that the test provides.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SLAPD = program_path("slapd")
 FREERADIUS = program_path("freeradius")
 BASE_DN = "ou=people,dc=example,dc=com"
 PASSWORD = "corréct horse"
-"""The password of everybody here."""
+"""The password of every user."""
 
 
 @dataclass(frozen=True)
@@ -35,8 +35,8 @@ class LdapServer:
     """A running slapd.
 
     Attributes:
-        port: In clear.
-        tls_port: TLS from the first byte.
+        port: The plaintext port.
+        tls_port: The implicit TLS port.
     """
 
     port: int
@@ -45,7 +45,7 @@ class LdapServer:
 
 @contextlib.contextmanager
 def running_slapd(directory: Path, users: dict[str, str], *, certificate: Path, key: Path) -> Iterator[LdapServer]:
-    """Run slapd with *users*: the DN of each, below ``dc=example,dc=com``, and its ``uid``."""
+    """Run slapd. *users* maps each DN, below ``dc=example,dc=com``, to its ``uid``."""
     (directory / "db").mkdir()
     (directory / "data.ldif").write_text("\n".join(_ldif(users)), "utf-8")
     (directory / "slapd.conf").write_text(_SLAPD_CONF.format(directory=directory, certificate=certificate, key=key))
@@ -91,7 +91,7 @@ def _base64(text: str) -> str:
 
 @contextlib.contextmanager
 def running_freeradius(directory: Path, *, secret: str, users: tuple[str, ...], signing: bool = True) -> Iterator[int]:
-    """Run freeradius with *users* and yield its port. It wants requests signed; its own replies are when *signing*."""
+    """Run FreeRADIUS and yield its port. It requires signed requests, and signs its replies if *signing* is set."""
     port = free_port(kind=socket.SOCK_DGRAM)
     (directory / "dictionary").write_text("$INCLUDE /usr/share/freeradius/dictionary\n")
     (directory / "users").write_text("".join(f'{user} Cleartext-Password := "{PASSWORD}"\n' for user in users))
@@ -143,7 +143,7 @@ server default {{
 }}
 """
 
-#: Versions before 3.2.5 sign replies only when told so; on a refusal another section is run.
+#: Versions before 3.2.5 sign replies only if configured to. Rejections use a separate section.
 SIGNING = """\
 post-auth {
     update reply {
@@ -160,7 +160,7 @@ post-auth {
 
 @contextlib.contextmanager
 def system_account() -> Iterator[str]:
-    """Create an account of this system with the usual password; yield its name. Needs root."""
+    """Create a system account with ``PASSWORD``, and yield its name. Needs root."""
     user = f"mtaq{secrets.token_hex(4)}"
     subprocess.run([program_path("useradd"), "--no-create-home", user], check=True, capture_output=True)
     try:
@@ -174,13 +174,12 @@ def system_account() -> Iterator[str]:
 
 @dataclass
 class WebServer:
-    """A web server that takes Basic credentials.
+    """A web server that checks HTTP Basic credentials.
 
     Attributes:
-        port: Where it listens.
-        users: Who gets 200; everybody else 401.
-        status: What everybody gets instead, if not ``None``.
-        asked: The Authorization of each request.
+        users: The users that get status 200. All others get 401.
+        status: If set, the status of every response.
+        asked: The Authorization header of each request.
     """
 
     port: int
@@ -189,7 +188,7 @@ class WebServer:
     asked: list[str] = field(default_factory=list)
 
     def answer_to(self, authorization: str) -> int:
-        """Return the status for a request."""
+        """Record a request and return its status."""
         self.asked.append(authorization)
         if self.status is not None:
             return self.status
@@ -227,7 +226,7 @@ def running_web_server(users: tuple[str, ...], *, tls: ssl.SSLContext | None = N
 
 
 def _wait_for_udp(port: int, process: subprocess.Popen[bytes]) -> None:
-    """Wait until somebody has the port: nobody can bind it then."""
+    """Wait until the UDP port is in use, which is detected by failing to bind it."""
     deadline_s = time.monotonic() + MAX_WAIT_S
     while True:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:

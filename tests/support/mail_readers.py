@@ -1,4 +1,4 @@
-"""Readers of mail that disagree about broken messages: what each of them would show as HTML."""
+"""MIME parsers that interpret malformed messages differently. Each yields the parts that it would display as HTML."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 Reader = Callable[[bytes], Iterator[bytes]]
 
 
-def by_the_library(content: bytes) -> Iterator[bytes]:
-    """Python's parser: the header section ends at the first line that is no field."""
+def read_with_stdlib(content: bytes) -> Iterator[bytes]:
+    """Use Python's parser, which ends the header section at the first line that is not a field."""
     for part in email.message_from_bytes(content, policy=email.policy.compat32).walk():
         if "html" in part.get_content_type():
             payload = part.get_payload(decode=True)
@@ -22,14 +22,13 @@ def by_the_library(content: bytes) -> Iterator[bytes]:
 
 
 def reader(*, last: bool = False, prefix: bool = False, cr: bool = False, decodes_all: bool = False) -> Reader:
-    """
-    Return a reader written to be fooled.
+    """Return a deliberately naive parser.
 
     Args:
-        last: Of two fields or boundaries, takes the last one.
-        prefix: A line that begins like a delimiter is one.
-        cr: A bare CR ends a line.
-        decodes_all: Decodes the body of multiparts and messages, too.
+        last: Use the last of several duplicate fields or boundaries.
+        prefix: Treat any line that starts with a delimiter as a delimiter.
+        cr: Treat a bare CR as a line ending.
+        decodes_all: Also decode the bodies of multipart and message parts.
     """
 
     def read(content: bytes, depth: int = 0) -> Iterator[bytes]:
@@ -38,17 +37,17 @@ def reader(*, last: bool = False, prefix: bool = False, cr: bool = False, decode
         section, _, body = re.sub(rb"\r\n", b"\n", b"\n" + content).partition(b"\n\n")
         fields = re.findall(rb"\ncontent-(type|transfer-encoding)[ \t]*:([^\n]*(?:\n[ \t][^\n]*)*)", section, re.I)
         types = [value.replace(b"\n", b"").strip().lower() for name, value in fields if name.lower() == b"type"]
-        codings = [value.strip().lower() for name, value in fields if name.lower() != b"type"]
+        encodings = [value.strip().lower() for name, value in fields if name.lower() != b"type"]
         kind = (types[-1] if last else types[0]) if types else b"text/plain"
-        coding = (codings[-1] if last else codings[0]) if codings else b""
+        encoding = (encodings[-1] if last else encodings[0]) if encodings else b""
         composite = kind.startswith((b"multipart/", b"message/"))
         if not composite or decodes_all:
-            body = _decoded(body, coding)
+            body = _decode(body, encoding)
         if kind.startswith(b"message/rfc822") and depth < 20:
             yield from read(body, depth + 1)
         elif kind.startswith(b"multipart/") and depth < 20:
             originals = [value for name, value in fields if name.lower() == b"type"]
-            for part in _parts(body, (originals[-1] if last else originals[0]).replace(b"\n", b""), last, prefix):
+            for part in _split_parts(body, (originals[-1] if last else originals[0]).replace(b"\n", b""), last, prefix):
                 yield from read(part, depth + 1)
         elif b"html" in kind:
             yield body
@@ -56,7 +55,7 @@ def reader(*, last: bool = False, prefix: bool = False, cr: bool = False, decode
     return read
 
 
-def _parts(body: bytes, kind: bytes, last: bool, prefix: bool) -> list[bytes]:
+def _split_parts(body: bytes, kind: bytes, last: bool, prefix: bool) -> list[bytes]:
     found = re.findall(rb'boundary\s*=\s*(?:"([^"]*)"|([^\s;]+))', kind, re.I)
     if not found:
         return []
@@ -65,16 +64,16 @@ def _parts(body: bytes, kind: bytes, last: bool, prefix: bool) -> list[bytes]:
     return re.split(rb"(?:\A|(?<=\n))--" + boundary + end, body)[1:]
 
 
-def _decoded(body: bytes, coding: bytes) -> bytes:
-    if coding.startswith(b"base64"):
-        letters = re.sub(rb"[^A-Za-z0-9+/]", b"", body)
-        letters = letters[: len(letters) // 4 * 4] or b""
-        return base64.b64decode(letters)
-    return quopri.decodestring(body) if coding.startswith(b"quoted-printable") else body
+def _decode(body: bytes, encoding: bytes) -> bytes:
+    if encoding.startswith(b"base64"):
+        encoded = re.sub(rb"[^A-Za-z0-9+/]", b"", body)
+        encoded = encoded[: len(encoded) // 4 * 4] or b""
+        return base64.b64decode(encoded)
+    return quopri.decodestring(body) if encoding.startswith(b"quoted-printable") else body
 
 
 READERS: dict[str, Reader] = {
-    "library": by_the_library,
+    "library": read_with_stdlib,
     "first": reader(),
     "last": reader(last=True),
     "prefix": reader(prefix=True),

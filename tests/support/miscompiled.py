@@ -1,4 +1,4 @@
-"""Finds code that mypyc accepts, and that then does something else than in Python: docs/develop/compiled.md."""
+"""Finds code that mypyc accepts but compiles with different behaviour. See docs/develop/compiled.md."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from mypy.server.subexpr import get_subexpressions
 
 from tests.support.sources import parse_file
 
-Place = tuple[int, int, int | None]
-_WAITS = ast.Await, ast.AsyncWith, ast.AsyncFor
+Position = tuple[int, int, int | None]
+_AWAIT_NODES = ast.Await, ast.AsyncWith, ast.AsyncFor
 
 
 def doubtful(files: Sequence[str]) -> list[str]:
-    """Return ``file:line: expression`` for each such place in *files*."""
+    """Return ``file:line: expression`` for each suspect construct in *files*."""
     sources, options = process_options([*MYPY_OPTIONS, "--no-incremental", "--cache-dir=/dev/null", *files])
     options.export_types = options.preserve_asts = True
     checked = build.build(sources, options)
     trees = {source: parse_file(Path(str(source.path))) for source in sources}
-    changing = {
+    mutable_attributes = {
         node.attr
         for tree in trees.values()
         for function in _functions(tree)
@@ -36,18 +36,18 @@ def doubtful(files: Sequence[str]) -> list[str]:
         narrowed = {
             (each.line, each.column, each.end_column) for each in expressions if _is_narrowed(each, checked.types)
         }
-        places = [*_waits_with_an_exception(tree), *_final_floats(tree), *_deque_bases(tree)]
+        suspects = [*_awaits_in_handlers(tree), *_final_floats(tree), *_deque_bases(tree)]
         for function in _functions(tree):
-            places += [*_stale(function, narrowed, changing), *_one_name_for_two_errors(function)]
-        found += [f"{source.path}:{place.lineno}: {ast.unparse(place)}" for place in places]
+            suspects += [*_stale_narrowings(function, narrowed, mutable_attributes), *_reused_exception_names(function)]
+        found += [f"{source.path}:{place.lineno}: {ast.unparse(place)}" for place in suspects]
     return found
 
 
-def _waits_with_an_exception(tree: ast.AST) -> list[ast.expr | ast.stmt]:
-    """All other tasks would be handling that exception meanwhile, and some for ever."""
+def _awaits_in_handlers(tree: ast.AST) -> list[ast.expr | ast.stmt]:
+    """Find awaits in ``except`` and ``finally``, which leak the active exception to other tasks, sometimes for good."""
     handlers = [node for node in ast.walk(tree) if isinstance(node, ast.ExceptHandler)]
-    endings = [line for node in ast.walk(tree) if isinstance(node, ast.Try) for line in node.finalbody]
-    return [node for part in (*handlers, *endings) for node in ast.walk(part) if isinstance(node, _WAITS)]
+    finalizers = [line for node in ast.walk(tree) if isinstance(node, ast.Try) for line in node.finalbody]
+    return [node for part in (*handlers, *finalizers) for node in ast.walk(part) if isinstance(node, _AWAIT_NODES)]
 
 
 def _deque_bases(tree: ast.AST) -> list[ast.expr]:
@@ -57,7 +57,7 @@ def _deque_bases(tree: ast.AST) -> list[ast.expr]:
 
 
 def _final_floats(tree: ast.Module) -> Iterator[ast.expr]:
-    """A ``Final`` tuple of a fixed number of floats counts as not set."""
+    """Find ``Final`` fixed-length tuples of floats, which compiled code treats as unset."""
     for line in tree.body:
         if isinstance(line, ast.AnnAssign) and isinstance(line.value, ast.Tuple):
             has_floats = any(isinstance(getattr(node, "value", None), float) for node in ast.walk(line.value))
@@ -65,8 +65,8 @@ def _final_floats(tree: ast.Module) -> Iterator[ast.expr]:
                 yield line.target
 
 
-def _one_name_for_two_errors(function: ast.AST) -> Iterator[ast.expr]:
-    """The name keeps the type that it had first."""
+def _reused_exception_names(function: ast.AST) -> Iterator[ast.expr]:
+    """Find names bound to different exception types. A compiled variable keeps its first type."""
     caught: dict[str, str] = {}
     for node in ast.walk(function):
         if isinstance(node, ast.ExceptHandler) and node.name and node.type:
@@ -87,29 +87,39 @@ def _is_narrowed(expression: nodes.Expression, known: Mapping[nodes.Expression, 
         owner = types.get_proper_type(known.get(expression.expr))
         if isinstance(owner, types.Instance) and (member := owner.type.get(expression.name)):
             declared = member.type
-    return declared is not None and expression in known and _kinds(known[expression]) < _kinds(declared)
+    return (
+        declared is not None
+        and expression in known
+        and _count_runtime_types(known[expression]) < _count_runtime_types(declared)
+    )
 
 
-def _kinds(union: types.Type) -> int:
-    """Count what compiled code tells apart in a type; all words of a ``Literal`` are one string to it."""
+def _count_runtime_types(union: types.Type) -> int:
+    """Count the types that compiled code distinguishes in a union. All string ``Literal`` values count as one."""
     items = types.get_proper_types(types.flatten_nested_unions([union]))
     return len({item.fallback if isinstance(item, types.LiteralType) else item for item in items})
 
 
-def _stale(function: ast.AST, narrowed: Collection[Place], changing: Collection[str]) -> Iterator[ast.expr]:
-    """mypy goes on believing what it knows of an attribute, and sees a ``finally`` as behind the end of its ``try``."""
+def _stale_narrowings(
+    function: ast.AST, narrowed: Collection[Position], mutable_attributes: Collection[str]
+) -> Iterator[ast.expr]:
+    """Find outdated type narrowing: mypy assumes that attributes don't change, and that a ``try`` body completes."""
     inside = list(ast.walk(function))
-    learned: dict[str, int] = {}  # the line in which an expression was last assigned, or looked at as it is declared
-    for use in sorted((node for node in inside if isinstance(node, ast.Name | ast.Attribute)), key=_place):
+    last_known: dict[str, int] = {}  # the line where each expression was last assigned, or read without narrowing
+    for use in sorted((node for node in inside if isinstance(node, ast.Name | ast.Attribute)), key=_position):
         text = ast.unparse(use)
-        if isinstance(use.ctx, ast.Store) or _place(use) not in narrowed:
-            learned[text] = use.lineno
+        if isinstance(use.ctx, ast.Store) or _position(use) not in narrowed:
+            last_known[text] = use.lineno
             continue
-        since = learned.get(text, 0)
+        since = last_known.get(text, 0)
         for node in inside:
             if isinstance(node, ast.Try) and node.finalbody:
                 is_stale = node.lineno < since < node.finalbody[0].lineno <= use.lineno <= (node.end_lineno or 0)
-            elif isinstance(node, ast.Await | ast.Call) and isinstance(use, ast.Attribute) and use.attr in changing:
+            elif (
+                isinstance(node, ast.Await | ast.Call)
+                and isinstance(use, ast.Attribute)
+                and use.attr in mutable_attributes
+            ):
                 is_stale = since < node.lineno and (node.end_lineno or 0) < use.lineno and _may_change(node, use)
             else:
                 continue
@@ -119,9 +129,9 @@ def _stale(function: ast.AST, narrowed: Collection[Place], changing: Collection[
 
 
 def _may_change(node: ast.Await | ast.Call, use: ast.Attribute) -> bool:
-    """Is it a wait, or a method of the attribute's owner?"""
+    """Return whether *node* is an await, or a method call on the attribute's owner."""
     return isinstance(node, ast.Await) or ast.unparse(node.func).rpartition(".")[0] == ast.unparse(use.value)
 
 
-def _place(node: ast.expr) -> Place:
+def _position(node: ast.expr) -> Position:
     return node.lineno, node.col_offset, node.end_col_offset

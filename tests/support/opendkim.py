@@ -1,4 +1,4 @@
-"""OpenDKIM as a verifier: Debian's, with a private configuration, asking a name server of the test's own."""
+"""Verifies signatures with Debian's OpenDKIM, using a private configuration and the test's DNS server."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _RESULT = re.compile(r"\bdkim=(\w+)(?:(?!\bdkim=).)*?header\.s=([\w-]+)", re.DOT
 
 
 async def verdicts(content: bytes, server: tuple[str, int], directory: Path) -> dict[str, str]:
-    """Return what OpenDKIM says of each signature of *content*, by selector; *server* answers for DNS."""
+    """Return OpenDKIM's result for each signature in *content*, by selector. *server* is the DNS server."""
     resolver, configuration, message = (
         directory / "unbound.conf",
         directory / "opendkim.conf",
@@ -41,4 +41,4 @@ async def verdicts(content: bytes, server: tuple[str, int], directory: Path) -> 
     async with asyncio.timeout(MAX_WAIT_S):
         output, _ = await program.communicate()
     assert program.returncode == 0, output.decode()
-    return {selector: word for word, selector in _RESULT.findall(output.decode())}
+    return {selector: result for result, selector in _RESULT.findall(output.decode())}

@@ -1,6 +1,6 @@
-"""What every receiving peer of the tests is: a mail server of somebody else that keeps what it was given, as it came.
+"""The base class for third-party MTAs that receive mail in tests and store it unmodified.
 
-Each is private to a test: its own folder, its own port of loopback, and nothing of it is left when it ends.
+Each is private to a test, with its own directory and loopback port, and leaves nothing behind.
 """
 
 from __future__ import annotations
@@ -12,20 +12,19 @@ import trustme
 
 from tests.support.instance import wait_until
 
-#: All of them take mail for this domain, and for nobody of these local-parts.
+#: Every peer accepts mail for this domain, except for the two local parts below.
 DOMAIN = "example.com"
 NOBODY, LATER = "nobody", "later"
-#: Larger content is refused.
+#: The message size limit.
 MAX_BYTES = 6_000_000
 
 
 class Peer(ABC):
-    """A mail server that is sent to.
+    """A receiving MTA.
 
     Attributes:
-        name: Its own.
-        port: Where it listens on 127.0.0.1.
-        line_end: How lines end in what it keeps.
+        port: The SMTP port on 127.0.0.1.
+        line_end: The line ending in stored messages.
     """
 
     name: str
@@ -34,32 +33,32 @@ class Peer(ABC):
 
     @abstractmethod
     def start(self) -> None:
-        """Start it and wait until it listens."""
+        """Start the server and wait until it listens."""
 
     @abstractmethod
     def stop(self) -> None:
-        """Stop it and all its processes."""
+        """Stop the server and all its processes."""
 
     @abstractmethod
     def kept(self) -> list[bytes]:
-        """Return all messages that it keeps, with what it wrote above them."""
+        """Return all stored messages, including the header fields that the server prepended."""
 
     def wait_kept(self, mark: bytes) -> tuple[bytes, bytes]:
-        """Wait for the message whose content begins with *mark*; return what stands above it, and the content."""
+        """Wait for the message that starts with *mark*, and return the prepended fields and the original content."""
 
-        def found() -> tuple[bytes, bytes] | None:
+        def find() -> tuple[bytes, bytes] | None:
             for message in self.kept():
-                above, sign, below = message.partition(mark)
-                if sign:
-                    return above, sign + below
+                prepended, marker, rest = message.partition(mark)
+                if marker:
+                    return prepended, marker + rest
             return None
 
-        told: tuple[bytes, bytes] = wait_until(found, f"{self.name} to keep {mark!r}", 30)
-        return told
+        parts: tuple[bytes, bytes] = wait_until(find, f"{self.name} to store {mark!r}", 30)
+        return parts
 
 
 def certificate(directory: Path, name: str) -> tuple[Path, Path]:
-    """Write a key and a certificate for *name* that nobody knows, and return where they are."""
+    """Write a key and an untrusted certificate for *name*, and return their paths."""
     issued = trustme.CA().issue_cert(name)
     key, chain = directory / "key.pem", directory / "chain.pem"
     issued.private_key_pem.write_to_path(str(key))

@@ -1,4 +1,4 @@
-"""Haraka as who is sent to: Node.js's own streams of lines, and a plugin that keeps what comes out of them."""
+"""Haraka as a receiving server, with a plugin that stores the output of its Node.js message stream."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from tests.support.instance import ROOT
 from tests.support.peers_base import LATER, MAX_BYTES, NOBODY, Peer, certificate
 from tests.support.ports import free_port
 
-#: Where ``scripts/test`` has npm put it.
+#: Installed with npm by ``scripts/test``.
 PROGRAM = ROOT / ".venv" / "peers" / "node_modules" / "Haraka" / "bin" / "haraka"
 
-#: What is not named here has no value at all. As built in, lines of more than 992 octets are broken in two;
-#: RFC 5321 §4.5.3.1.6 has 1,000 with the line end, and the dot that is doubled does not count.
+#: Settings that are omitted here have no default. Haraka normally wraps lines longer than 992 bytes, but
+#: RFC 5321 §4.5.3.1.6 allows 1,000, including the line ending and excluding a stuffed dot.
 CONNECTION = f"""\
 [main]
 smtputf8=true
@@ -36,7 +36,7 @@ banner_chars=0
 deny_chars=0
 """
 
-_KEEP = f"""\
+_STORE_PLUGIN = f"""\
 const fs = require('node:fs')
 const path = require('node:path')
 
@@ -60,13 +60,10 @@ exports.hook_queue = (next, connection) => {{
 
 
 def can_run_haraka() -> bool:
-    """Is it there, and Node.js?"""
     return PROGRAM.exists() and shutil.which("node") is not None
 
 
 class Haraka(Peer):
-    """Haraka in a folder of its own."""
-
     name = "haraka"
 
     def __init__(self, directory: Path) -> None:
@@ -90,14 +87,13 @@ class Haraka(Peer):
                 ),
             },
         )
-        (self._directory / "plugins" / "keep.js").write_text(_KEEP)
+        (self._directory / "plugins" / "keep.js").write_text(_STORE_PLUGIN)
 
     def _configure(self, **files: str) -> None:
         for name, text in files.items():
             (self._directory / "config" / name).write_text(text)
 
     def start(self) -> None:
-        """Start it and wait until it listens."""
         with self._output.open("wb") as output:
             self._process = subprocess.Popen(
                 ["node", str(PROGRAM), "-c", str(self._directory)],
@@ -106,12 +102,10 @@ class Haraka(Peer):
         wait_listening(self.port, self._process, self._output.read_text)
 
     def stop(self) -> None:
-        """Stop it."""
         if self._process is not None:
             end(self._process)
 
     def kept(self) -> list[bytes]:
-        """Return what the plugin kept."""
         return [path.read_bytes() for path in (self._directory / "kept").iterdir() if path.suffix != ".new"]
 
 

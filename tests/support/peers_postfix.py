@@ -1,4 +1,4 @@
-"""Postfix as who is sent to: strict about line ends, with TLS where it is wanted, and mailboxes to look into."""
+"""Postfix as a receiving server, with strict line endings, optional or mandatory TLS, and a readable mailbox."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from tests.benchmarks.postfix import Postfix
 from tests.support.peers_base import DOMAIN, LATER, MAX_BYTES, NOBODY, Peer, certificate
 from tests.support.ports import free_port
 
-#: Who is let in only the second time.
+#: Recipients with this prefix are accepted only on the second attempt.
 GREYLISTED = "greylisted"
 
 _MAIN = """\
-# Everything that Postfix has against smuggled messages.
+# All of Postfix's defences against SMTP smuggling.
 smtpd_forbid_bare_newline = yes
 smtpd_forbid_bare_newline_exclusions =
 smtpd_forbid_unauth_pipelining = yes
@@ -28,7 +28,7 @@ virtual_mailbox_limit = 0
 smtpd_tls_chain_files = {key}, {chain}
 smtpd_tls_security_level = may
 smtpd_tls_received_header = yes
-# As from a stranger: nothing in the header section is made better.
+# Treat every client as remote, so that headers are not rewritten.
 local_header_rewrite_clients =
 smtpd_relay_restrictions = reject_unauth_destination
 smtpd_recipient_restrictions =
@@ -39,7 +39,7 @@ virtual_mailbox_base = {directory}/mail
 virtual_mailbox_maps = regexp:{directory}/conf/mailboxes
 virtual_uid_maps = static:{uid}
 virtual_gid_maps = static:{uid}
-# Notices of success go to a mailbox as well.
+# Success DSNs are delivered to the mailbox too.
 default_transport = error:nowhere
 """
 
@@ -54,7 +54,7 @@ _UID = 65534
 
 
 class Greylist:
-    """A policy service for Postfix: who is greylisted is told to come back once."""
+    """A Postfix policy service that defers each greylisted recipient once."""
 
     def __init__(self) -> None:
         self._seen: set[str] = set()
@@ -63,7 +63,6 @@ class Greylist:
         threading.Thread(target=self._accept, daemon=True).start()
 
     def close(self) -> None:
-        """Listen no more."""
         self._server.close()
 
     def _accept(self) -> None:
@@ -76,18 +75,18 @@ class Greylist:
 
     def _serve(self, peer: socket.socket) -> None:
         with peer, peer.makefile("rw", encoding="utf-8", newline="\n") as lines:
-            asked: dict[str, str] = {}
+            request: dict[str, str] = {}
             for line in lines:
                 name, equals, value = line.rstrip("\n").partition("=")
                 if equals:
-                    asked[name] = value
+                    request[name] = value
                     continue
-                lines.write(f"action={self._judge(asked)}\n\n")
+                lines.write(f"action={self._decide(request)}\n\n")
                 lines.flush()
-                asked = {}
+                request = {}
 
-    def _judge(self, asked: dict[str, str]) -> str:
-        recipient = asked.get("recipient", "")
+    def _decide(self, request: dict[str, str]) -> str:
+        recipient = request.get("recipient", "")
         if not recipient.startswith(GREYLISTED) or recipient in self._seen:
             return "DUNNO"
         self._seen.add(recipient)
@@ -98,7 +97,7 @@ class PostfixReceiver(Postfix, Peer):
     """Postfix with mailboxes for ``example.com``.
 
     Attributes:
-        encrypted_port: Here nothing is said in plain text.
+        encrypted_port: A second port, which requires STARTTLS.
     """
 
     name = "postfix-receiver"
@@ -111,30 +110,30 @@ class PostfixReceiver(Postfix, Peer):
         self.mail = self.directory / "mail"
         key, chain = certificate(self.directory, "mx.example.com")
         conf = self.directory / "conf"
-        # Nobody is unknown, of a very long local-part too; all others share a mailbox.
+        # NOBODY is the only unknown user. All others, even with very long local parts, share one mailbox.
         (conf / "mailboxes").write_text(f"!/^{NOBODY}@/ box/\n")
         settings = _MAIN.format(
             max_bytes=MAX_BYTES, key=key, chain=chain, later=LATER, domain=DOMAIN, directory=self.directory, uid=_UID,
             policy_port=self._greylist.port,
         )  # fmt: skip
         main = (conf / "main.cf").read_text().splitlines(keepends=True)
-        named = {line.split(" ", 1)[0] for line in settings.splitlines()}
-        (conf / "main.cf").write_text("".join(line for line in main if line.split(" ", 1)[0] not in named) + settings)
+        overridden = {line.split(" ", 1)[0] for line in settings.splitlines()}
+        (conf / "main.cf").write_text(
+            "".join(line for line in main if line.split(" ", 1)[0] not in overridden) + settings
+        )
         with (conf / "master.cf").open("a") as master:
             master.write(_MASTER.format(encrypted_port=self.encrypted_port))
         self.mail.mkdir()
         self.mail.chmod(0o777)
 
     def stop(self) -> None:
-        """Stop it and all its processes."""
         super().stop()
         self._greylist.close()
 
     def connections(self) -> int:
-        """Return how often it was connected to, as its log says."""
+        """Return the number of connections in the log."""
         return self.log.read_bytes().count(b": connect from ")
 
     def kept(self) -> list[bytes]:
-        """Return all messages in the mailbox."""
         directory = self.mail / "box" / "new"
         return [path.read_bytes() for path in directory.iterdir()] if directory.exists() else []

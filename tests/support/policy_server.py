@@ -1,4 +1,4 @@
-"""A web server for MTA-STS policies, on loopback, with TLS; and the fetching of policies from it."""
+"""An HTTPS server on loopback that serves MTA-STS policies."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ OK = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain; charset=us-ascii\r\n\r\n"
 
 
 class PolicyServer:
-    """Answers every request with ``response``; an asynchronous context manager.
+    """An asynchronous context manager that answers every request with ``response``.
 
     Attributes:
-        response: All octets of the answer; ``None`` closes without one.
-        requests: First line and Host of each request.
-        names: SNI of each connection.
+        response: The raw response, or ``None`` to close the connection without one.
+        requests: The request line and Host header of each request.
+        names: The SNI name of each connection.
     """
 
     def __init__(
@@ -41,8 +41,8 @@ class PolicyServer:
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         authority.issue_cert(*names).configure_cert(self._context)
         self._context.sni_callback = lambda session, name, context: self.names.append(name)
-        self._trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        authority.configure_trust(self._trusting)
+        self._client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        authority.configure_trust(self._client_context)
 
     async def __aenter__(self) -> Self:
         self._server = await asyncio.start_server(self._serve, self.ip, self.port, ssl=self._context)
@@ -53,16 +53,17 @@ class PolicyServer:
         self._server.close()
 
     def serve(self, policy: str) -> None:
-        """Serve *policy* from now on."""
         self.response = OK + policy.encode()
 
     def fetcher(self, *, addresses: Sequence[str] | None = None, allows: bool = True) -> PolicyFetcher:
-        """Return what fetches from here, whatever the domain."""
+        """Return a policy fetcher that connects to this server for every domain."""
 
         async def look_up(host: str) -> Sequence[str]:
             return [self.ip] if addresses is None else addresses
 
-        return PolicyFetcher(resolve=look_up, is_allowed=lambda address: allows, context=self._trusting, port=self.port)
+        return PolicyFetcher(
+            resolve=look_up, is_allowed=lambda address: allows, context=self._client_context, port=self.port
+        )
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -79,6 +80,5 @@ class PolicyServer:
 
 
 def policy(mode: str = "enforce", *mx: str, max_age: int = 604_800) -> str:
-    """Return the text of a policy."""
-    lines = ["version: STSv1", f"mode: {mode}", *(f"mx: {each}" for each in mx), f"max_age: {max_age}"]
+    lines = ["version: STSv1", f"mode: {mode}", *(f"mx: {host}" for host in mx), f"max_age: {max_age}"]
     return "\n".join(lines) + "\n"

@@ -1,7 +1,7 @@
-"""A private PostgreSQL server: own folder, port and password; whatever else runs on the machine is left alone.
+"""A private PostgreSQL server with its own directory, port and password. Other servers on the machine are unaffected.
 
-The server is Debian's, started directly and not as a service. It refuses to run as root, so root starts it as the user
-that the package has made. A server that does not come up raises ``RuntimeError`` with the end of its log.
+It runs Debian's binaries directly, not as a service. PostgreSQL refuses to run as root, so root starts it as the
+``postgres`` user. A failed start raises ``RuntimeError`` with the tail of the log.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ import psycopg
 from tests.support.ports import free_port
 from tests.support.waiting import MAX_WAIT_S
 
-#: What to install when ``is_installed()`` says no.
+#: The Debian package to install if ``is_installed()`` is false.
 PACKAGE = "postgresql"
 
-PASSWORD = "p@ss/word"  # to be percent-encoded in an address, as any operator's may
+PASSWORD = "p@ss/word"  # needs percent-encoding in an address, as real passwords may
 
 
-def _programs() -> Path | None:
+def _find_bin_directory() -> Path | None:
     if on_path := shutil.which("postgres"):
         return Path(on_path).resolve().parent
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"), key=lambda path: int(path.parts[4]))
@@ -37,12 +37,12 @@ def _programs() -> Path | None:
 
 
 def is_installed() -> bool:
-    """Is there a PostgreSQL server to start, and somebody to run it?"""
-    return _programs() is not None and (os.geteuid() != 0 or _user() is not None)
+    """Return whether the server binaries and a user to run them exist."""
+    return _find_bin_directory() is not None and (os.geteuid() != 0 or _user() is not None)
 
 
 def _user() -> str | None:
-    """The user to become; ``None`` for staying who we are."""
+    """Return the user to run the server as, or ``None`` for the current user."""
     if os.geteuid() != 0:
         return None
     with contextlib.suppress(KeyError):
@@ -51,7 +51,7 @@ def _user() -> str | None:
 
 
 class PostgresServer:
-    """One server in one directory, which is removed with it."""
+    """One server in a temporary directory."""
 
     def __init__(self, *, durable: bool = False, primary: PostgresServer | None = None) -> None:
         """With *durable*, the server syncs its writes and uses the default buffer size, as in production.
@@ -66,23 +66,23 @@ class PostgresServer:
         if self._user is not None:
             shutil.chown(self.directory, self._user)
         if primary is None:
-            self._make()
+            self._initialize()
         else:
             self._copy(primary)
 
     def address(self, database: str) -> str:
-        """The ``database-address`` of one database."""
+        """Return the ``database-address`` of *database*."""
         return f"postgresql://mtaq:{PASSWORD.replace('@', '%40').replace('/', '%2F')}@127.0.0.1:{self.port}/{database}"
 
     def create_database(self) -> str:
-        """Make a database that nobody else has, and return its ``database-address``."""
+        """Create a uniquely named database, and return its ``database-address``."""
         name = f"test_{uuid.uuid4().hex[:12]}"
         with psycopg.connect(self.address("postgres"), autocommit=True) as connection:
             connection.execute(f"CREATE DATABASE {name}".encode())
         return self.address(name)
 
     def start(self, *, timeout_s: float = MAX_WAIT_S) -> None:
-        """Start the server and wait until it takes connections."""
+        """Start the server and wait until it accepts connections."""
         with (self.directory / "output.log").open("ab") as output:
             self._server = subprocess.Popen(
                 [self._program("postgres"), "-D", self.directory / "data", "-p", str(self.port),
@@ -103,7 +103,7 @@ class PostgresServer:
                 time.sleep(0.05)
 
     def stop(self) -> None:
-        """Stop the server at once, connections included. Twice is harmless."""
+        """Do a fast shutdown, which closes all connections. Idempotent."""
         server, self._server = self._server, None
         if server is not None:
             server.send_signal(signal.SIGINT)
@@ -126,17 +126,17 @@ class PostgresServer:
             connection.execute("SELECT pg_promote()")
 
     def remove(self) -> None:
-        """Stop the server and forget everything."""
+        """Stop the server and delete its data."""
         self.stop()
         shutil.rmtree(self.directory, ignore_errors=True)
 
-    def _make(self) -> None:
-        secret = self.directory / "password"
-        secret.write_text(PASSWORD)
+    def _initialize(self) -> None:
+        password_file = self.directory / "password"
+        password_file.write_text(PASSWORD)
         if self._user is not None:
-            shutil.chown(secret, self._user)
+            shutil.chown(password_file, self._user)
         subprocess.run(
-            [self._program("initdb"), "-D", self.directory / "data", "--username=mtaq", f"--pwfile={secret}",
+            [self._program("initdb"), "-D", self.directory / "data", "--username=mtaq", f"--pwfile={password_file}",
              "--auth=scram-sha-256", "--encoding=UTF8", "--locale=C", "--no-sync", "--no-instructions"],
             user=self._user, group=self._user, cwd=self.directory, check=True, capture_output=True,
         )  # fmt: skip
@@ -149,14 +149,14 @@ class PostgresServer:
         )  # fmt: skip
 
     def _program(self, name: str) -> Path:
-        programs = _programs()
-        assert programs is not None, "not installed"
-        return programs / name
+        bin_directory = _find_bin_directory()
+        assert bin_directory is not None, "not installed"
+        return bin_directory / name
 
 
 @contextlib.contextmanager
 def running_server(*, durable: bool = False, primary: PostgresServer | None = None) -> Iterator[PostgresServer]:
-    """Give a started server, and remove it afterwards."""
+    """Yield a started server, and remove it afterwards."""
     server = PostgresServer(durable=durable, primary=primary)
     try:
         server.start()

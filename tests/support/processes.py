@@ -1,4 +1,4 @@
-"""Servers of others beside a test: started, waited for until they listen, and ended with it."""
+"""Starts third-party servers, waits until they listen, and stops them after the test."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def running(command: list[str]) -> Iterator[subprocess.Popen[bytes]]:
-    """Run *command*, silent and with nothing of our environment but its path."""
+    """Run *command* with its output discarded, and only ``PATH`` in its environment."""
     process = subprocess.Popen(
         command,
         stdin=subprocess.DEVNULL,
@@ -32,7 +32,7 @@ def running(command: list[str]) -> Iterator[subprocess.Popen[bytes]]:
 
 
 def wait_for_tcp(port: int, process: subprocess.Popen[bytes], *, seconds: float) -> None:
-    """Wait until *process* takes connections on *port*; raises ``RuntimeError`` when it ends or takes too long."""
+    """Wait until *process* accepts connections on *port*. Raise ``RuntimeError`` if it exits or times out."""
     deadline_s = time.monotonic() + seconds
     while True:
         try:
@@ -43,7 +43,7 @@ def wait_for_tcp(port: int, process: subprocess.Popen[bytes], *, seconds: float)
 
 
 def go_on(process: subprocess.Popen[bytes], deadline_s: float) -> None:
-    """Pause before the next look at *process*; raises ``RuntimeError`` when it has ended or its time is over."""
+    """Sleep before the next poll. Raise ``RuntimeError`` if *process* has exited or the deadline has passed."""
     if process.poll() is not None or time.monotonic() > deadline_s:
-        raise RuntimeError(f"{process.args!r} does not start (status {process.returncode})")
+        raise RuntimeError(f"{process.args!r} did not start (status {process.returncode})")
     time.sleep(0.05)

@@ -1,14 +1,14 @@
-"""A private RabbitMQ node: own folders, ports, cookie and port mapper; whatever else runs on the machine is left alone.
+"""A private RabbitMQ node with its own directories, ports, cookie and port mapper.
 
-Used by the fixtures of the test suite, by the scripts and by the benchmarks, and from a shell::
+The test fixtures, the scripts and the benchmarks use it, and it also runs from a shell::
 
     python -m tests.support.rabbitmq start --dir DIRECTORY   # prints the address, runs until SIGTERM
     python -m tests.support.rabbitmq exec -- COMMAND ...     # COMMAND sees RABBITMQ_TEST_ADDRESS, RABBITMQ_TEST_DIR
-    python -m tests.support.rabbitmq install                 # fetches a newer server, for ``exec --newer``
+    python -m tests.support.rabbitmq install                 # downloads a newer server, for ``exec --newer``
 
-The server is Debian's ``rabbitmq-server``, started directly and not as a service, so it needs no particular user.
-A node that does not come up raises ``RuntimeError`` with the end of its log.
-What a killed run has left, processes and temporary folders, the next one removes.
+It runs Debian's ``rabbitmq-server`` directly, not as a service, so it needs no particular user and does not affect
+other nodes on the machine. A failed start raises ``RuntimeError`` with the tail of the log.
+Each run removes the processes and temporary directories that a killed run left behind.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from tests.support.ports import free_port
 from tests.support.rabbitmq_server import PACKAGE
 from tests.support.waiting import MAX_WAIT_S
 
-_NOTE = "node.json"
+_PORTS_FILE = "node.json"
 _LOCK = "in-use"
 
 _EVALUATE = """
@@ -55,21 +55,20 @@ _DELETE_VHOST_IN_BACKGROUND = 'spawn(rabbit_vhost, delete, [<<"{vhost}">>, <<"te
 #: The rabbitmqctl commands that tests apply to a virtual host.
 _VHOST_COMMANDS = frozenset(("list_queues", "delete_queue", "set_policy", "clear_policy"))
 
-#: How the temporary folders of nodes begin, by which the next run finds those that were left.
+#: The prefix of temporary node directories, which lets the next run find abandoned ones.
 TEMPORARY = "mtaq-rabbitmq-"
 
 
 def is_installed() -> bool:
-    """Is there a RabbitMQ server to start?"""
     return servers.chosen() is not None
 
 
 class RabbitNode:
-    """One node in one directory. Its ports are kept, unless somebody else has taken one before it is started anew.
+    """One node in one directory. It keeps its ports across restarts, unless another process has taken one.
 
     Attributes:
-        server: What it runs; that of the whole run unless given.
-        name: What the nodes of a cluster call it.
+        server: The RabbitMQ installation; by default, the one selected for this test run.
+        name: The Erlang node name.
     """
 
     def __init__(
@@ -81,24 +80,24 @@ class RabbitNode:
         settings: str = "",
         beside: RabbitNode | None = None,
     ) -> None:
-        """*settings* are more lines of rabbitmq.conf; *beside* is a node of its cluster, whose port mapper it uses."""
+        """*settings* are extra lines for rabbitmq.conf. *beside* is a cluster peer whose port mapper is shared."""
         self.directory = directory.absolute()
         chosen = server or servers.chosen()
         assert chosen is not None, f"install {PACKAGE} first"
         self.server = chosen
         self.name = name
         self._settings = settings
-        self._beside = beside
+        self._cluster_peer = beside
         self._vhost = ""
-        self._is_held = False
+        self._is_locked = False
         self._server: subprocess.Popen[bytes] | None = None
         self._epmd: subprocess.Popen[bytes] | None = None
-        self._ports = _ports_of(self.directory)
+        self._ports = _load_ports(self.directory)
 
     @classmethod
     def attach(cls, directory: Path) -> RabbitNode:
-        """Command a node that another process started: ``ctl`` and the alarm work, ``stop`` does nothing."""
-        if not (directory / _NOTE).exists():
+        """Attach to a node that another process started. ``ctl`` and the memory alarm work; ``stop`` does nothing."""
+        if not (directory / _PORTS_FILE).exists():
             raise RuntimeError(f"no RabbitMQ node was started in {directory}")
         return cls(directory)
 
@@ -127,11 +126,11 @@ class RabbitNode:
         return self._server is not None
 
     def start(self, *, timeout_s: float = 240) -> None:
-        """Start the node and wait until it takes connections."""
-        if self._beside is None:
+        """Start the node and wait until it accepts connections."""
+        if self._cluster_peer is None:
             self.start_port_mapper()
         else:
-            self._join_port_mapper(self._beside)
+            self._join_port_mapper(self._cluster_peer)
         _write_settings(self.directory, self._ports, self._settings)
         self._server = self._spawn([str(self.server.bin / "rabbitmq-server")])
         deadline = time.monotonic() + timeout_s
@@ -141,8 +140,8 @@ class RabbitNode:
             time.sleep(0.05)
 
     def start_port_mapper(self) -> None:
-        """Start what nodes find each other by; ``start`` does it as well."""
-        self._hold()
+        """Start epmd, which nodes use to find each other. ``start`` also does this."""
+        self._lock_directory()
         if self._epmd is None:
             if not all(_is_free(port) for port in self._ports.values()):
                 self._ports = _choose_ports(self.directory)
@@ -150,17 +149,17 @@ class RabbitNode:
             self._epmd = self._spawn(["epmd", "-port", str(self._ports["epmd"]), "-address", "127.0.0.1"])
 
     def _join_port_mapper(self, other: RabbitNode) -> None:
-        self._hold()
+        self._lock_directory()
         self._ports["epmd"] = other._ports["epmd"]
         _write_cookie(self.directory)
 
-    def _hold(self) -> None:
-        if not self._is_held:
-            _hold(self.directory)
-            self._is_held = True
+    def _lock_directory(self) -> None:
+        if not self._is_locked:
+            _lock_directory(self.directory)
+            self._is_locked = True
 
     def stop(self, *, timeout_s: float = 30) -> None:
-        """Stop the node as an operator would; kill it when that takes longer than *timeout_s*. Twice is harmless."""
+        """Stop the node gracefully, and kill it after *timeout_s*. Idempotent."""
         if self._server is not None:
             if timeout_s:
                 self._server.terminate()
@@ -173,18 +172,18 @@ class RabbitNode:
             self._epmd = None
 
     def kill_9(self) -> None:
-        """End the node without warning: the Erlang machine and everything that it started."""
+        """Send SIGKILL to the Erlang VM and all its descendants."""
         if self._server is not None:
             self._signal(signal.SIGKILL)
             self._server.wait()
             self._server = None
 
     def freeze(self, on: bool) -> None:
-        """Stop the node's processes where they are, connections open, or let them go on."""
+        """Suspend or resume the node's processes. Connections stay open."""
         self._signal(signal.SIGSTOP if on else signal.SIGCONT)
 
     def restart(self) -> None:
-        """Stop the node (unless it is dead already) and start it again on the same folders and ports."""
+        """Stop the node if it is running, and start it again with the same directories and ports."""
         if self._server is not None:
             self._server.terminate()
             self._server.wait(30)
@@ -192,7 +191,7 @@ class RabbitNode:
         self.start()
 
     def set_memory_alarm(self, on: bool) -> None:
-        """Raise or clear the alarm that makes the node block whoever publishes."""
+        """Raise or clear the alarm that blocks publishers."""
         self.evaluate(f"vm_memory_monitor:set_vm_memory_high_watermark({'0.0000001' if on else '0.6'}).")
 
     def close_connections(self) -> None:
@@ -203,7 +202,7 @@ class RabbitNode:
         """Evaluate Erlang *expressions* on the node and return the printed value, for a fifth of the CPU of ``ctl``."""
         script = _EVALUATE.format(node=self.name)
         client = ["erl", "+S", "1", "-noshell", "-sname", f"eval{uuid.uuid4().hex}@localhost", "-dist_listen", "false"]
-        done = subprocess.run(
+        result = subprocess.run(
             [*client, "-eval", script],
             env=self._environment() | {"EXPRESSIONS": expressions},
             cwd=self.directory,
@@ -211,9 +210,9 @@ class RabbitNode:
             text=True,
             timeout=MAX_WAIT_S,
         )
-        if done.returncode != 0:
-            raise RuntimeError(f"{expressions}: {done.stdout}{done.stderr}")
-        return done.stdout
+        if result.returncode != 0:
+            raise RuntimeError(f"{expressions}: {result.stdout}{result.stderr}")
+        return result.stdout
 
     def ctl(self, *args: str, timeout_s: float = MAX_WAIT_S) -> str:
         """Run ``rabbitmqctl`` against this node and return what it prints."""
@@ -222,17 +221,17 @@ class RabbitNode:
         return self.tool("rabbitmqctl", *args, timeout_s=timeout_s)
 
     def tool(self, program: str, *args: str, timeout_s: float = MAX_WAIT_S) -> str:
-        """Run another of RabbitMQ's programs for operators, such as ``rabbitmq-queues``, as ``ctl`` does."""
-        done = subprocess.run(
+        """Run a RabbitMQ CLI tool, such as ``rabbitmq-queues``, against this node and return its output."""
+        result = subprocess.run(
             [str(self.server.bin / program), "--quiet", *args],
             env=self._environment(),
             capture_output=True,
             text=True,
             timeout=timeout_s,
         )
-        if done.returncode != 0:
-            raise RuntimeError(f"{program} {' '.join(args)}: {done.stdout}{done.stderr}")
-        return done.stdout
+        if result.returncode != 0:
+            raise RuntimeError(f"{program} {' '.join(args)}: {result.stdout}{result.stderr}")
+        return result.stdout
 
     def _signal(self, number: signal.Signals) -> None:
         assert self._server is not None, "not started here"
@@ -253,8 +252,8 @@ class RabbitNode:
             )
 
     def _environment(self) -> dict[str, str]:
-        kept = {key: os.environ[key] for key in ("LANG", "TMPDIR") if key in os.environ}
-        return kept | {
+        inherited = {key: os.environ[key] for key in ("LANG", "TMPDIR") if key in os.environ}
+        return inherited | {
             "PATH": self.server.path,
             "LC_ALL": "C.UTF-8",
             "HOME": str(self.directory),
@@ -271,7 +270,7 @@ class RabbitNode:
             "RABBITMQ_MNESIA_BASE": str(self.directory / "mnesia"),
             "RABBITMQ_LOG_BASE": str(self.directory / "log"),
             "RABBITMQ_PID_FILE": str(self.directory / "pid"),
-            # Idle Erlang schedulers would otherwise spin and take the processor from what is being tested.
+            # Idle Erlang schedulers would otherwise busy-wait, taking CPU time from the code under test.
             "ERL_FLAGS": "+sbwt none +sbwtdcpu none +sbwtdio none",
             "RABBITMQ_CTL_ERL_ARGS": "+S 1 +SDio 1",
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}",
@@ -282,10 +281,10 @@ class RabbitNode:
         return output.read_text(errors="replace")[-3000:] if output.exists() else ""
 
 
-def _ports_of(directory: Path) -> dict[str, int]:
-    note = directory / _NOTE
-    if note.exists():
-        ports: dict[str, int] = json.loads(note.read_text())
+def _load_ports(directory: Path) -> dict[str, int]:
+    ports_file = directory / _PORTS_FILE
+    if ports_file.exists():
+        ports: dict[str, int] = json.loads(ports_file.read_text())
         return ports
     return _choose_ports(directory)
 
@@ -293,29 +292,29 @@ def _ports_of(directory: Path) -> dict[str, int]:
 def _choose_ports(directory: Path) -> dict[str, int]:
     directory.mkdir(parents=True, exist_ok=True)
     ports = {name: free_port() for name in ("amqp", "dist", "epmd")}
-    (directory / _NOTE).write_text(json.dumps(ports))
+    (directory / _PORTS_FILE).write_text(json.dumps(ports))
     return ports
 
 
 def _is_free(port: int) -> bool:
-    with socket.socket() as trial:
-        trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            trial.bind(("127.0.0.1", port))
+            probe.bind(("127.0.0.1", port))
         except OSError:
             return False
     return True
 
 
 def _write_cookie(directory: Path) -> None:
-    """Write what nodes know each other by: no secret, they listen on 127.0.0.1 and are gone with the test."""
+    """Write the Erlang cookie. It need not be secret, because the nodes are temporary and listen only on 127.0.0.1."""
     cookie = directory / ".erlang.cookie"
     if not cookie.exists():
         cookie.write_text("MTAQTESTS")
         cookie.chmod(0o400)
 
 
-def _write_settings(directory: Path, ports: dict[str, int], more: str) -> None:
+def _write_settings(directory: Path, ports: dict[str, int], extra_settings: str) -> None:
     (directory / "rabbitmq-env.conf").touch()
     (directory / "enabled_plugins").write_text("[].\n")
     # A message that expires while the node is booting finds no route yet. By default it is retried after 3 minutes.
@@ -325,14 +324,14 @@ def _write_settings(directory: Path, ports: dict[str, int], more: str) -> None:
         "disk_free_limit.absolute = 1MB\n"
         "vm_memory_high_watermark.relative = 0.6\n"
         "log.file.level = warning\n"
-        f"{more}"
-        # As in version 3; from 4 on it is 16 MB.
-        f"{'' if 'max_message_size' in more else 'max_message_size = 134217728'}\n"
+        f"{extra_settings}"
+        # The default of RabbitMQ 3. Version 4 lowered it to 16 MB.
+        f"{'' if 'max_message_size' in extra_settings else 'max_message_size = 134217728'}\n"
     )
 
 
 def _listens(port: int) -> bool:
-    """Does a broker answer? A bad protocol header makes it say which protocol it speaks (AMQP 0-9-1 §4.2.2)."""
+    """Return whether a broker responds. An invalid protocol header makes it send its own (AMQP 0-9-1 §4.2.2)."""
     try:
         with socket.create_connection(("127.0.0.1", port), timeout=1) as peer:
             peer.settimeout(5)
@@ -356,44 +355,44 @@ def _descendants(pid: int) -> list[int]:
     return found
 
 
-def _hold(directory: Path) -> None:
-    """Lock the folder for as long as this process lives, however it ends."""
+def _lock_directory(directory: Path) -> None:
+    """Lock *directory* until this process exits, even if it is killed."""
     descriptor, name = tempfile.mkstemp(dir=directory)
     fcntl.flock(descriptor, fcntl.LOCK_EX)
-    Path(name).rename(directory / _LOCK)  # who finds the file finds it locked
+    Path(name).rename(directory / _LOCK)  # the file never appears unlocked
 
 
 def remove_leftovers() -> None:
-    """End the nodes of runs that were killed, and remove their temporary folders."""
+    """Kill the nodes that killed runs left behind, and remove their temporary directories."""
     for entry in Path("/proc").iterdir():
         with contextlib.suppress(OSError, StopIteration):
             variables = (entry / "environ").read_bytes().split(b"\0")
             home = next(Path(os.fsdecode(text[5:])) for text in variables if text.startswith(b"HOME="))
-            if (home / _NOTE).exists() and _is_left(home):
+            if (home / _PORTS_FILE).exists() and _is_abandoned(home):
                 os.kill(int(entry.name), signal.SIGKILL)
     for directory in Path(tempfile.gettempdir()).glob(f"{TEMPORARY}*"):
         used = {
             lock.parent for lock in (*directory.glob(_LOCK), *directory.glob(f"*/{_LOCK}"))
         }  # one node, or a cluster
-        if used and all(map(_is_left, used)):
+        if used and all(map(_is_abandoned, used)):
             shutil.rmtree(directory, ignore_errors=True)
 
 
-def _is_left(directory: Path) -> bool:
-    """Was it used by a process that is gone?"""
+def _is_abandoned(directory: Path) -> bool:
+    """Return whether the process that locked *directory* has exited."""
     try:
         with (directory / _LOCK).open("rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError:  # no lock: just being made, or not ours
+    except OSError:  # still locked, or no lock file yet, or not a node's directory
         return False
     return True
 
 
 @contextlib.contextmanager
 def running_node(directory: Path | None = None, *, settings: str = "") -> Iterator[RabbitNode]:
-    """Give a started node and stop it afterwards; without *directory*, in a temporary one that is removed.
+    """Yield a started node, and stop it afterwards. Without *directory*, a temporary one is used.
 
-    *settings* are more lines of rabbitmq.conf.
+    *settings* are extra lines for rabbitmq.conf.
     """
     stop_timeout_s = 0 if directory is None else 30  # temporary data needs no clean shutdown
     with contextlib.ExitStack() as stack:
@@ -418,11 +417,11 @@ def managed_node() -> Iterator[tuple[RabbitNode, str]]:
 
 
 def _stop_on_sigterm() -> None:
-    def leave(_signal: int, _frame: object) -> None:
+    def exit_normally(_signal: int, _frame: object) -> None:
         raise SystemExit(0)
 
-    signal.signal(signal.SIGTERM, leave)
-    # A shell has what it starts in the background ignore SIGINT, and the command would inherit that.
+    signal.signal(signal.SIGTERM, exit_normally)
+    # A shell makes background jobs ignore SIGINT, and the command would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
@@ -433,25 +432,25 @@ def _run_command(command: Sequence[str]) -> int:
         with subprocess.Popen(command, env=environment) as running:
             try:
                 return running.wait()
-            except SystemExit:  # pytest takes down its fixtures, nodes among them, on SIGINT only
+            except SystemExit:  # pytest tears down its fixtures, including nodes, only on SIGINT
                 running.send_signal(signal.SIGINT)
                 raise
 
 
 def _install() -> int:
-    """Fetch the newer server and start it once: packages that are installed may fail all the same."""
+    """Download the newer server and start it once, to check that it works."""
     remove_leftovers()
     os.environ[servers.VARIABLE] = "newer"
-    is_there = servers.newer() is not None
+    was_installed = servers.newer() is not None
     try:
         server = servers.install()
-        if not is_there:
+        if not was_installed:
             try:
                 with running_node() as node:
                     node.ctl("status")
             except RuntimeError as error:
-                said = [line for line in str(error).splitlines() if "[error]" in line] or [""]
-                reason = f"{server.version} does not start: {said[0]}"
+                errors = [line for line in str(error).splitlines() if "[error]" in line] or [""]
+                reason = f"{server.version} does not start: {errors[0]}"
                 shutil.rmtree(servers.DIRECTORY)
                 raise servers.CannotInstall(reason) from error
     except servers.CannotInstall as error:
@@ -470,10 +469,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     subcommands.add_parser("install", help="fetch a newer server than the system's")
     start = subcommands.add_parser("start", help="run a node until SIGTERM")
     start.add_argument("--dir", type=Path, required=True)
-    run = subcommands.add_parser("exec", help="run COMMAND beside a node")
+    run = subcommands.add_parser("exec", help="run COMMAND with a temporary node")
     run.add_argument("command", nargs="+")
     for subcommand in (start, run):
-        subcommand.add_argument("--newer", action="store_true", help="on the server that install has fetched")
+        subcommand.add_argument("--newer", action="store_true", help="use the server that install downloaded")
     chosen = parser.parse_args(arguments)
     _stop_on_sigterm()
     if chosen.subcommand == "install":

@@ -1,4 +1,4 @@
-"""A private RabbitMQ cluster: nodes that find each other by their configuration, as docs/guide/rabbitmq.md says."""
+"""A private RabbitMQ cluster with config-file peer discovery, as described in docs/guide/rabbitmq.md."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from tests.support.rabbitmq import TEMPORARY, RabbitNode
 
 
 def best_server() -> servers.Server | None:
-    """The newest server that is there: a cluster takes too long to try it on each."""
+    """Return the newest available server. Cluster tests are too slow to run on every version."""
     return servers.newer() or servers.own()
 
 
 class RabbitCluster:
-    """Nodes on one port mapper. Each can be killed and started like a single one."""
+    """Nodes that share one port mapper. Each can be killed and restarted individually."""
 
     def __init__(self, nodes: Sequence[RabbitNode]) -> None:
         self.nodes = list(nodes)
 
     @property
     def address(self) -> str:
-        """The ``rabbitmq-address`` that names every node."""
+        """The ``rabbitmq-address`` that lists every node."""
         return ",".join(node.address for node in self.nodes)
 
     def stop(self) -> None:
-        """End every node; the first one's port mapper goes last."""
+        """Kill every node, and then the first node's port mapper."""
         for node in reversed(self.nodes):
             node.kill_9()
         self.nodes[0].stop()
 
     def grow(self, *names: str) -> None:
-        """Start further nodes, which join the others. Queues that exist stay where they are."""
+        """Add nodes to the cluster. Existing queues get no replicas on them."""
         first = self.nodes[0]
         settings = _discovery([first.name])
         joining = [
@@ -52,13 +52,13 @@ def _discovery(names: Sequence[str]) -> str:
 
 
 def _start(nodes: Sequence[RabbitNode]) -> None:
-    with ThreadPoolExecutor(len(nodes)) as pool:  # at once: they wait for each other
+    with ThreadPoolExecutor(len(nodes)) as pool:  # in parallel, because they wait for each other
         list(pool.map(RabbitNode.start, nodes))
 
 
 @contextlib.contextmanager
 def running_cluster(size: int = 3, settings: str = "") -> Iterator[RabbitCluster]:
-    """Give a cluster of *size* nodes, and stop them afterwards; *settings* are further lines of rabbitmq.conf."""
+    """Yield a cluster of *size* nodes, and stop it afterwards. *settings* are extra lines for rabbitmq.conf."""
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=TEMPORARY, ignore_cleanup_errors=True)))
         names = [f"rabbit{number}@localhost" for number in range(1, size + 1)]

@@ -1,8 +1,8 @@
-"""Which RabbitMQ server a node runs: the system's own, or a newer one that lies in a folder beside it.
+"""Selects the RabbitMQ installation for test nodes: the system's, or a newer one in ``.venv``.
 
-The newer one is that of Debian's testing suite, with the libraries that it was built for, unpacked into ``.venv``.
-Small programs start its Erlang with those libraries, so it needs neither root, nor a container, nor a change of the
-system. To get the newest version, or to be rid of it, remove the folder.
+The newer one comes from Debian testing, and is unpacked together with the libraries that it was built against.
+Wrapper scripts start its Erlang with those libraries, so it needs no root, container or system change.
+Delete the directory to remove it, or to get the latest version next time.
 """
 
 from __future__ import annotations
@@ -16,32 +16,32 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-#: What to install when there is no server of the system's own.
+#: The Debian package to install if the system has no server.
 PACKAGE = "rabbitmq-server"
 
-#: Names the server for every node of a run: the system's own when empty or absent, else ``newer``.
+#: Selects the server for all nodes of a run: ``newer``, or by default the system's.
 VARIABLE = "RABBITMQ_TEST_SERVER"
 
 DIRECTORY = Path(__file__).parents[2] / ".venv" / "rabbitmq-newer"
 
 _SYSTEM = Path("/usr/lib/rabbitmq")
 _KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
-_NEEDED = ("rabbitmq-server", "erlang-", "lib", "zlib1g")  # the rest is for a whole system
+_NEEDED = ("rabbitmq-server", "erlang-", "lib", "zlib1g")  # the other packages belong to the base system
 _WRAPPED = ("beam.smp", "epmd", "erl_child_setup", "erlexec", "escript", "inet_gethost")
 _APT_TIMEOUT_S = 300
 
 
 class CannotInstall(Exception):
-    """The newer server cannot be had here, or not today; the text says why in one line."""
+    """The newer server cannot be installed. The message gives the reason in one line."""
 
 
 @dataclass(frozen=True)
 class Server:
-    """Programs to start nodes with.
+    """A RabbitMQ installation.
 
     Attributes:
-        bin: Where ``rabbitmq-server`` and ``rabbitmqctl`` are.
-        erlang: Where its Erlang is when that is not the system's.
+        bin: The directory of ``rabbitmq-server`` and ``rabbitmqctl``.
+        erlang: The directory of its Erlang programs, or ``None`` for the system's.
     """
 
     bin: Path
@@ -49,48 +49,47 @@ class Server:
 
     @property
     def version(self) -> str:
-        """Such as ``4.3.6``."""
+        """The version number, such as ``4.3.6``."""
         home = (self.bin / "rabbitmq-server").resolve().parents[1]
         return next(home.glob("plugins/rabbit_common-*")).name.partition("-")[2].removesuffix(".ez")
 
     def is_at_least(self, *version: int) -> bool:
-        """Is it of this version, or newer?"""
         return tuple(map(int, self.version.split(".")[:2])) >= version
 
     @property
     def path(self) -> str:
         """The ``PATH`` that its programs need."""
-        usual = os.environ.get("PATH", os.defpath)
-        return usual if self.erlang is None else f"{self.erlang}{os.pathsep}{usual}"
+        system_path = os.environ.get("PATH", os.defpath)
+        return system_path if self.erlang is None else f"{self.erlang}{os.pathsep}{system_path}"
 
 
 def own() -> Server | None:
-    """The server that the system has."""
+    """Return the system's server, if installed."""
     # Distributions put a wrapper on PATH that insists on root, so look for the real script first.
     script = shutil.which(_SYSTEM / "bin" / "rabbitmq-server") or shutil.which("rabbitmq-server")
     return Server(Path(script).parent) if script and shutil.which("epmd") else None
 
 
 def newer() -> Server | None:
-    """The server that ``install`` has put beside it."""
+    """Return the server that ``install`` downloaded, if any."""
     return Server(DIRECTORY / "usr/lib/rabbitmq/bin", DIRECTORY / "erlang") if DIRECTORY.exists() else None
 
 
 def chosen() -> Server | None:
-    """The server of this run."""
+    """Return the server selected for this run."""
     return newer() if os.environ.get(VARIABLE) == "newer" else own()
 
 
 def install() -> Server:
-    """Fetch the newer server unless it is there: some 50 MB, 160 MB unpacked.
+    """Download the newer server unless it is present (about 50 MB, or 160 MB unpacked).
 
     Raises:
-        CannotInstall: No Debian, no network, or packages that do not fit each other.
+        CannotInstall: The system is not Debian, the network is unavailable, or the packages are inconsistent.
     """
-    if (there := newer()) is not None:
-        return there
-    for left in DIRECTORY.parent.glob(f"{DIRECTORY.name}.*"):  # by a run that was killed
-        shutil.rmtree(left)
+    if (installed := newer()) is not None:
+        return installed
+    for leftover in DIRECTORY.parent.glob(f"{DIRECTORY.name}.*"):  # from a killed run
+        shutil.rmtree(leftover)
     if missing := [name for name in ("apt-get", "dpkg-deb") if shutil.which(name) is None]:
         raise CannotInstall(f"no {missing[0]} here")
     print("· fetching a newer RabbitMQ into .venv", file=sys.stderr, flush=True)
@@ -100,13 +99,13 @@ def install() -> Server:
         for package in _download(apt):
             if package.name.startswith(_NEEDED):
                 _run("dpkg-deb", "--extract", str(package), str(system))
-        _write_programs(system)
+        _write_wrappers(system)
         system.rename(DIRECTORY)
     return Server(DIRECTORY / "usr/lib/rabbitmq/bin", DIRECTORY / "erlang")
 
 
 def _download(apt: Path) -> list[Path]:
-    """Have ``apt-get`` fetch the server and what it depends on, as for a system that has nothing."""
+    """Download the server and all its dependencies with ``apt-get``, as if no package were installed."""
     for name in ("lists/partial", "cache/archives/partial", "parts"):
         (apt / name).mkdir(parents=True)
     (apt / "status").touch()
@@ -116,9 +115,9 @@ def _download(apt: Path) -> list[Path]:
         raise CannotInstall("apt-get knows no mirror")
     signed = f"[signed-by={_KEYRING}] " if _KEYRING.exists() else ""
     (apt / "sources.list").write_text(f"deb {signed}{mirrors[0]} testing main\n")
-    # The system's way to the mirror (a proxy, say), but none of the commands that it runs after an update.
-    ways = [line for line in _run("apt-config", "dump").splitlines() if line.startswith("Acquire::")]
-    own_settings = {
+    # Keep the system's download settings, such as a proxy, but not its post-update hooks.
+    acquire_settings = [line for line in _run("apt-config", "dump").splitlines() if line.startswith("Acquire::")]
+    overrides = {
         "Dir::Etc::main": "/dev/null",
         "Dir::Etc::parts": apt / "parts",
         "Dir::Etc::sourcelist": apt / "sources.list",
@@ -127,19 +126,21 @@ def _download(apt: Path) -> list[Path]:
         "Dir::State::status": apt / "status",
         "Dir::Cache": apt / "cache",
         "APT::Install-Recommends": "false",
-        "APT::Update::Error-Mode": "any",  # else a mirror that does not answer is no failure
+        "APT::Update::Error-Mode": "any",  # otherwise an unreachable mirror is only a warning
         "APT::Sandbox::User": "root",
         "Acquire::Languages": "none",
         "Acquire::http::Timeout": 20,
     }
-    (apt / "apt.conf").write_text("\n".join([*ways, *(f'{name} "{value}";' for name, value in own_settings.items())]))
+    (apt / "apt.conf").write_text(
+        "\n".join([*acquire_settings, *(f'{name} "{value}";' for name, value in overrides.items())])
+    )
     _run("apt-get", "-qq", "update", config=apt / "apt.conf")
     _run("apt-get", "-qq", "install", "--yes", "--download-only", PACKAGE, config=apt / "apt.conf")
     return sorted((apt / "cache" / "archives").glob("*.deb"))
 
 
-def _write_programs(system: Path) -> None:
-    """Write the programs that start Erlang's with the libraries beside them, wherever the folder lies."""
+def _write_wrappers(system: Path) -> None:
+    """Write relocatable wrappers that start the Erlang programs with the unpacked libraries."""
     loader = next(system.glob("usr/lib/*/ld-linux*.so.*"), None)
     runtime = next(system.glob("usr/lib/erlang/erts-*/bin"), None)
     if loader is None or runtime is None:
@@ -147,10 +148,10 @@ def _write_programs(system: Path) -> None:
     here, directory = '"${0%/*}/..', system / "erlang"
     directory.mkdir()
     start = f'{here}/{loader.relative_to(system)}" --library-path {here}/{loader.parent.relative_to(system)}"'
-    programs = {
+    wrappers = {
         name: f'exec {start} --argv0 "$0" {here}/{runtime.relative_to(system)}/{name}" "$@"' for name in _WRAPPED
     } | {"erl": f'export ROOTDIR={here}/usr/lib/erlang" BINDIR="${{0%/*}}" EMU=beam PROGNAME=erl\nexec erlexec "$@"'}
-    for name, text in programs.items():
+    for name, text in wrappers.items():
         (directory / name).write_text(f"#!/bin/sh\n{text}\n")
         (directory / name).chmod(0o755)
 
@@ -158,12 +159,12 @@ def _write_programs(system: Path) -> None:
 def _run(*command: str, config: Path | None = None) -> str:
     environment = os.environ | ({"APT_CONFIG": str(config)} if config else {}) | {"LC_ALL": "C"}
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_APT_TIMEOUT_S
         )
     except subprocess.TimeoutExpired as error:
-        raise CannotInstall(f"{command[0]} takes too long") from error
-    if done.returncode:
-        said = (done.stderr or done.stdout).strip().splitlines() or ["no reason given"]
-        raise CannotInstall(f"{' '.join(command[:3])}: {said[-1]}")
-    return done.stdout
+        raise CannotInstall(f"{command[0]} timed out") from error
+    if result.returncode:
+        output = (result.stderr or result.stdout).strip().splitlines() or ["no reason given"]
+        raise CannotInstall(f"{' '.join(command[:3])}: {output[-1]}")
+    return result.stdout

@@ -1,4 +1,4 @@
-"""A client that says exactly what a test wants said, byte for byte."""
+"""A low-level SMTP client that sends exactly the bytes that a test specifies."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from tests.support.waiting import MAX_WAIT_S
 
 
 class RawSmtpClient:
-    """One connection to a server on loopback; replies are read whole."""
+    """One connection to a server on loopback."""
 
     def __init__(
         self, port: int, *, source_ip: str = "127.0.0.1", begin: bytes = b"", timeout_s: float = MAX_WAIT_S
     ) -> None:
-        """Connect from *source_ip*, say *begin* at once, and read the first reply."""
+        """Connect from *source_ip*, send *begin* immediately, and read the greeting."""
         self._sock = socket.create_connection(("127.0.0.1", port), timeout_s, (source_ip, 0))
         self._sock.sendall(begin)
         self._file = self._sock.makefile("rb")
@@ -27,16 +27,14 @@ class RawSmtpClient:
         self.close()
 
     def close(self) -> None:
-        """Hang up."""
         self._file.close()
         self._sock.close()
 
     def send(self, data: bytes) -> None:
-        """Send *data* and nothing else."""
         self._sock.sendall(data)
 
     def reply(self) -> str:
-        """Read one reply, its lines joined by LF; empty when the server closed."""
+        """Read one reply, with its lines joined by LF. Return an empty string if the connection is closed."""
         lines: list[str] = []
         while True:
             line = self._file.readline()
@@ -52,9 +50,9 @@ class RawSmtpClient:
         return self.reply()
 
     def start_tls(self) -> None:
-        """Say STARTTLS and go on inside TLS, whoever the server is."""
-        answer = self.say("STARTTLS")
-        assert answer.startswith("220"), answer
+        """Send STARTTLS and perform the handshake, without verifying the certificate."""
+        reply = self.say("STARTTLS")
+        assert reply.startswith("220"), reply
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         self._file.close()
@@ -62,7 +60,7 @@ class RawSmtpClient:
         self._file = self._sock.makefile("rb")
 
     def data(self, content: bytes) -> str:
-        """Send *content* by DATA, dots doubled; it must be empty or end in CRLF. Return the final reply."""
+        """Send *content*, which must be empty or end in CRLF, with DATA and dot-stuffing. Return the final reply."""
         start = self.say("DATA")
         assert start.startswith("354"), start
         stuffed = content.replace(b"\r\n.", b"\r\n..")
@@ -70,7 +68,7 @@ class RawSmtpClient:
         return self.reply()
 
     def bdat(self, content: bytes, chunk_bytes: int = 100_000) -> str:
-        """Send *content* by BDAT in chunks; return the last reply."""
+        """Send *content* in BDAT chunks, and return the last reply."""
         position = 0
         while True:
             chunk = content[position : position + chunk_bytes]

@@ -1,9 +1,8 @@
-"""A check of somebody else's, which calls a function to look things up, made into one that yields its questions.
+"""Adapts a third-party check that calls a DNS lookup function into a generator that yields its queries.
 
-It is run until it asks something unknown, left by an exception that its own handlers should not catch, and run again
-from the start with the answer. Nothing waits and no thread is needed; the price is that it runs once more for each
-question, so it must have no effects, and it must ask the same in every run. A check that catches everything does no
-harm: what it came to without an answer is thrown away.
+The check runs until it makes an unanswered query, is aborted by an exception, and is restarted once the answer is
+known. This needs no blocking and no thread, but the check runs again for each query, so it must be deterministic and
+free of side effects. A check that catches the exception does no harm, because the result of that run is discarded.
 """
 
 from __future__ import annotations
@@ -17,24 +16,23 @@ from mtaq.model.dns import DnsAnswer, DnsQuery
 T = TypeVar("T")
 
 LookUp = Callable[[DnsQuery], DnsAnswer]
-"""Returns the answer to a question that was answered before, or leaves the check with ``DmarcLookupError``."""
+"""Returns a known answer, or aborts the check with ``Unanswered``."""
 
 
 class Unanswered(BaseException):
-    """The check must stop here. No ``Exception``, so that it passes the handlers that libraries have for those."""
+    """Aborts the check. It is not an ``Exception``, so that libraries' handlers don't catch it."""
 
 
 def replayed(check: Callable[[LookUp], T]) -> DnsSteps[T]:
-    """
-    Return what *check* returns, or raise what it raises, with all it looks up answered.
+    """Run *check* with all its queries answered, and pass on its result or exception.
 
     Args:
-        check: Given the function that it looks up names with. Where a library can only be given one by a variable of
-            its module, *check* sets it and puts it back before it returns or raises.
+        check: Called with the lookup function. If a library accepts one only through a module variable, *check* must
+            set that variable, and restore it before returning or raising.
     """
-    known: dict[DnsQuery, DnsAnswer] = {}
+    answers: dict[DnsQuery, DnsAnswer] = {}
     while True:
-        run = _Run(known)
+        run = _Run(answers)
         try:
             result = check(run.look_up)
         except BaseException:
@@ -43,21 +41,21 @@ def replayed(check: Callable[[LookUp], T]) -> DnsSteps[T]:
         else:
             if run.missing is None:
                 return result
-        (known[run.missing],) = yield (run.missing,)
+        (answers[run.missing],) = yield (run.missing,)
 
 
 class _Run:
-    """One run, up to the first question without an answer."""
+    """One run of the check, up to its first unanswered query."""
 
-    def __init__(self, known: dict[DnsQuery, DnsAnswer]) -> None:
-        self._known = known
+    def __init__(self, answers: dict[DnsQuery, DnsAnswer]) -> None:
+        self._known = answers
         self.missing: DnsQuery | None = None
 
-    def look_up(self, question: DnsQuery) -> DnsAnswer:
-        question = DnsQuery(question.name.lower().rstrip("."), question.record_type)
-        answer = self._known.get(question)
+    def look_up(self, query: DnsQuery) -> DnsAnswer:
+        query = DnsQuery(query.name.lower().rstrip("."), query.record_type)
+        answer = self._known.get(query)
         if answer is not None and self.missing is None:
             return answer
         if self.missing is None:
-            self.missing = question
+            self.missing = query
         raise Unanswered

@@ -1,4 +1,4 @@
-"""Entries, and a process's view of them, for tests."""
+"""Factories for rules and in-memory rule sets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ START = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 
 class Clock:
-    """A time of day that the test moves."""
+    """A clock that the test sets."""
 
     def __init__(self) -> None:
         self.now = START
@@ -24,26 +24,26 @@ class Clock:
 
 
 def about(*, for_s: float | None = None, automatic: bool = False, reason: str = "") -> dict[str, Any]:
-    """What an entry says of itself that was made at ``START``."""
+    """Return the common fields of a rule created at ``START``."""
     expires_at = None if for_s is None else START + timedelta(seconds=for_s)
     return {"reason": reason, "expires_at": expires_at, "automatic": automatic, "created_at": START}
 
 
-def control(*entries: Rule, clock: Clock | None = None) -> LiveRules:
-    """A process that knows *entries* and nothing else."""
-    kinds: dict[str, list[Rule]] = {}
-    for entry in entries:
-        kinds.setdefault(get_rule_type(entry).name, []).append(entry)
-    return build_live_rules(kinds, clock or Clock())
+def control(*rules: Rule, clock: Clock | None = None) -> LiveRules:
+    """Return a rule set that contains only *rules*."""
+    by_type: dict[str, list[Rule]] = {}
+    for rule in rules:
+        by_type.setdefault(get_rule_type(rule).name, []).append(rule)
+    return build_live_rules(by_type, clock or Clock())
 
 
-def place(source: str | None = "192.0.2.1", domain: str = "example.com", **more: Any) -> DeliveryPath:
-    """Where a message goes from and to, as questions ask it."""
-    return DeliveryPath(**{"source": source, "domain": domain, "site": "mx.example.net"} | more)
+def place(source: str | None = "192.0.2.1", domain: str = "example.com", **fields: Any) -> DeliveryPath:
+    """Return a delivery path to match rules against."""
+    return DeliveryPath(**{"source": source, "domain": domain, "site": "mx.example.net"} | fields)
 
 
 def suppression(pattern: str, *, for_s: float | None = None, reason: str = "", **conditions: Any) -> Suppression:
-    """A suppression that was made at ``START``."""
-    said = about(for_s=for_s, reason=reason)
-    del said["automatic"]
-    return Suppression(pattern=pattern, **said, **conditions)
+    """Return a suppression created at ``START``."""
+    metadata = about(for_s=for_s, reason=reason)
+    del metadata["automatic"]
+    return Suppression(pattern=pattern, **metadata, **conditions)

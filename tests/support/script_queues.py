@@ -1,4 +1,4 @@
-"""Queues for the scripts of ``mtaq.examples``, and the scripts beside them."""
+"""Runs the scripts in ``mtaq.examples`` against private queues."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ QUEUES = ("inbox", "outbox", "results", "failure", "reports", "dead")
 
 
 class ScriptQueues:
-    """What `mtaq run` would declare, under names of this test's own, and the scripts beside it."""
+    """The queues that ``mtaq run`` would declare, under unique names."""
 
     def __init__(self, address: str, broker: Broker) -> None:
         self.address = address
         self.broker = broker
-        tail = uuid.uuid4().hex[:8]
-        self.names = {name: f"{name}-{tail}" for name in QUEUES}
-        if address.startswith("embedded:"):  # nobody else's; the scripts know its usual name
+        suffix = uuid.uuid4().hex[:8]
+        self.names = {name: f"{name}-{suffix}" for name in QUEUES}
+        if address.startswith("embedded:"):  # private to the test, and the scripts expect the default name
             self.names["dead"] = "dead"
 
     async def put(self, queue: str, messages: Iterable[dict[str, Any]], *, tries: int = 0) -> None:
@@ -45,16 +45,15 @@ class ScriptQueues:
             await self.broker.publish(self.names[queue], queue_message, timeout_s=MAX_WAIT_S)
 
     async def take(self, queue: str, count: int) -> list[QueueDelivery]:
-        """Take *count* messages out of *queue*, and make sure that there is no further one."""
+        """Consume *count* messages from *queue*, and assert that no more arrived."""
         inbox = Inbox(ack=True)
         consumer = self.broker.consume(self.names[queue], prefetch=count + 1, on_message=inbox)
-        taken = await inbox.wait(count)
+        messages = await inbox.wait(count)
         await consumer.stop()
-        assert len(taken) == count
-        return taken
+        assert len(messages) == count
+        return messages
 
     async def is_empty(self, queue: str) -> bool:
-        """Is nothing left in *queue*?"""
         await self.put(queue, [{"last": True}])
         return [message.body for message in await self.take(queue, 1)] == [b'{"last":true}']
 
@@ -62,7 +61,7 @@ class ScriptQueues:
     async def script(
         self, name: str, *arguments: str, status: int = 0, stdout: int | None = None
     ) -> AsyncIterator[asyncio.subprocess.Process]:
-        """Run a script for the length of the block, then SIGTERM; it ends with *status*."""
+        """Run a script until the block exits, then send SIGTERM and assert that it exits with *status*."""
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", f"mtaq.examples.{name}", *arguments, "--address", self.address,
             cwd=PROJECT, stdout=stdout, stderr=asyncio.subprocess.PIPE,
@@ -92,7 +91,7 @@ def _catches_sigterm(pid: int) -> bool:
 
 @contextlib.asynccontextmanager
 async def script_queues(address: str) -> AsyncIterator[ScriptQueues]:
-    """The queues at *address*, empty, while the block lasts."""
+    """Declare empty queues at *address*, and keep the broker connection open until the block exits."""
     broker = open_broker(BrokerOptions(addresses=parse_addresses(address)))
     await broker.start()
     try:

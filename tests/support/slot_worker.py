@@ -1,8 +1,8 @@
-"""One process among several that want slots: told what to do by lines on its input, or let loose.
+"""A process that competes with others for connection slots, controlled through stdin.
 
-``python -m tests.support.slot_worker PATH TOTAL SIDE CAP``; each line of input is a JSON list, a verb and its
-arguments, and is answered by a line of JSON. The times of a trace are taken inside of what they describe: after a
-slot was taken, before it is given back.
+Run as ``python -m tests.support.slot_worker PATH TOTAL SIDE CAP``. Each input line is a JSON list of a ``Worker``
+method name and its arguments, and is answered with a line of JSON. A traced interval lies within the time that the
+slot was held: it starts after the slot is acquired, and ends before it is released.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from mtaq.net.slots import (
 ROOT = Path(__file__).resolve().parents[2]
 
 Trace = list[tuple[float, float, int]]
-"""From when to when a slot was held, and which."""
+"""The start time, end time and slot number of each interval in which a slot was held."""
 
 
 class SlotProcess:
-    """The test's end of such a process."""
+    """Starts and controls a worker process."""
 
     def __init__(self, path: Path, total: int, side: SlotDirection = "in", cap: int | None = None) -> None:
         arguments = [sys.executable, "-m", "tests.support.slot_worker", str(path), str(total), side, json.dumps(cap)]
@@ -40,64 +40,63 @@ class SlotProcess:
         )  # fmt: skip
 
     def begin(self, command: str, *arguments: Any) -> None:
-        """Tell it what to do."""
+        """Send a command without waiting for its result."""
         assert self.process.stdin is not None
         self.process.stdin.write(json.dumps([command, *arguments]) + "\n")
         self.process.stdin.flush()
 
     def result(self) -> Any:
-        """Return its answer."""
+        """Wait for the result of the last command."""
         assert self.process.stdout is not None
         return json.loads(self.process.stdout.readline())
 
     def do(self, command: str, *arguments: Any) -> Any:
-        """Tell it, and return its answer."""
+        """Run a command and return its result."""
         self.begin(command, *arguments)
         return self.result()
 
     def kill(self) -> None:
-        """``kill -9``, and wait for its end."""
         self.process.kill()
         self.process.communicate()
 
 
 class Worker:
-    """What the process does."""
+    """The commands that the process accepts."""
 
     def __init__(self, slots: ConnectionSlots) -> None:
         self.slots = slots
 
-    def take(self, wanted: int) -> int:
-        """Take up to *wanted* slots; return how many there were."""
-        return sum(self.slots.acquire() is not None for _ in range(wanted))
+    def take(self, count: int) -> int:
+        """Try to acquire *count* slots, and return how many were acquired."""
+        return sum(self.slots.acquire() is not None for _ in range(count))
 
-    def claim(self, client_ip: str, cap: int, wanted: int) -> int:
-        """Take and claim *wanted* slots for a client; return how many it was allowed."""
-        held = [self.slots.acquire() for _ in range(wanted)]
+    def claim(self, client_ip: str, cap: int, count: int) -> int:
+        """Acquire and claim *count* slots for a client, and return how many claims succeeded."""
+        held = [self.slots.acquire() for _ in range(count)]
         return sum(slot is not None and self.slots.claim(slot, client_ip, cap) for slot in held)
 
-    def claim_for(self, counter: str, cap: int, wanted: int) -> int:
-        """Take and claim *wanted* slots for a counter; return how many it was allowed."""
-        held = [self.slots.acquire() for _ in range(wanted)]
+    def claim_for(self, counter: str, cap: int, count: int) -> int:
+        """Acquire and claim *count* slots for a counter, and return how many claims succeeded."""
+        held = [self.slots.acquire() for _ in range(count)]
         return sum(slot is not None and self.slots.claim_for(slot, counter.encode(), cap) for slot in held)
 
     def lock_all_claims(self) -> None:
-        """Stand still with the locks that serialize claims."""
+        """Acquire and keep the locks that serialize claims."""
         for number in range(_CLAIM_LOCK_COUNT):
             assert self.slots._file.try_lock(_CLAIM_LOCKS_OFFSET + number)
 
     def leave_no_seat(self) -> None:
-        """Take all seats."""
+        """Lock every owner ID, so that the next process must use the overflow owner."""
         for seat in range(1, _OVERFLOW_OWNER):
             assert self.slots._file.try_lock(_OWNER_LOCKS_OFFSET + seat)
 
-    def storm(self, steps: int, most: int, seed: int) -> Trace:
-        """Take and give back at random, never more than *most* at once."""
+    def storm(self, steps: int, max_held: int, seed: int) -> Trace:
+        """Acquire and release slots at random, releasing more often as the number held approaches *max_held*."""
         rng, trace = random.Random(seed), Trace()
         held: list[tuple[float, int]] = []
         for step in range(steps):
-            pause(step)
-            if held and rng.random() < len(held) / most / 2:
+            yield_cpu(step)
+            if held and rng.random() < len(held) / max_held / 2:
                 since, slot = held.pop(rng.randrange(len(held)))
                 trace.append((since, time.monotonic(), slot))
                 self.slots.release(slot)
@@ -106,11 +105,11 @@ class Worker:
         return trace + [(since, time.monotonic(), slot) for since, slot in held]
 
     def claims(self, steps: int, client_ip: str, cap: int, seed: int) -> Trace:
-        """Have connections of one client come and go at random; trace those that it was allowed."""
+        """Open and close one client's connections at random, and trace those that were allowed."""
         rng, trace = random.Random(seed), Trace()
         held: list[tuple[float, int]] = []
         for step in range(steps):
-            pause(step)
+            yield_cpu(step)
             if held and rng.random() < 0.5:
                 since, slot = held.pop(rng.randrange(len(held)))
                 trace.append((since, time.monotonic(), slot))
@@ -124,20 +123,20 @@ class Worker:
         return trace + [(since, time.monotonic(), slot) for since, slot in held]
 
 
-def pause(step: int) -> None:
-    """Let others run in between, after every few steps in a row."""
+def yield_cpu(step: int) -> None:
+    """Let other processes run every few steps."""
     if step % 8 == 0:
         time.sleep(0.0001)
 
 
 def peak_concurrency(*traces: Trace) -> int:
-    """Return how many slots were held at once, at most."""
+    """Return the highest number of slots that were held at the same time."""
     changes = sorted(change for trace in traces for since, until, _ in trace for change in ((since, 1), (until, -1)))
-    most = now = 0
+    peak = now = 0
     for _, change in changes:
         now += change
-        most = max(most, now)
-    return most
+        peak = max(peak, now)
+    return peak
 
 
 if __name__ == "__main__":

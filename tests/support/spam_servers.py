@@ -1,6 +1,6 @@
-"""Real spam filters, each private to a test: spamd with its own rules alone, and Rspamd with three rules of ours.
+"""Real spam filters, each private to a test: spamd with its local rules, and Rspamd with three test rules.
 
-Both listen on a free port of loopback, ask nobody on the network, and keep their files in a folder that the test gives.
+Both listen on a free loopback port, make no network queries, and keep their files in a directory that the test gives.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.support.waiting import MAX_WAIT_S
 SPAMD = program_path("spamd")
 RSPAMD = program_path("rspamd")
 
-#: What every filter takes for spam (https://spamassassin.apache.org/gtube/).
+#: The test string that every filter classifies as spam (https://spamassassin.apache.org/gtube/).
 GTUBE = b"XJS*C4JDBQADN1.NSBN3*2IDNEN*GTUBE-STANDARD-ANTI-UBE-TEST-EMAIL*C.34X"
 
 
@@ -52,7 +52,7 @@ worker "normal" {{ bind_socket = "127.0.0.1:{port}"; count = 1; }}
 lua = "{directory}/rules.lua";
 """
 
-#: One rule tells what it was asked about, another finds a word, and the third defers as the ratelimit module does.
+#: One rule echoes the request's envelope, another matches a word, and the third defers like the ratelimit module.
 _RSPAMD_RULES = """\
 rspamd_config:register_symbol{
   name = 'ASKED', score = 0.5, callback = function(task)

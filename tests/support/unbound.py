@@ -1,4 +1,4 @@
-"""A real unbound: a validating resolver with a zone of the test's own, signed by dnspython."""
+"""Runs Unbound as a validating resolver for a test zone that is signed with dnspython."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.waiting import MAX_WAIT_S
 
 PROGRAM = shutil.which(program_path("unbound"))
 
-HOUSEHOLD = """
+_BASE_CONFIGURATION = """
 server:
     interface: 127.0.0.1@{port}
     port: {port}
@@ -46,7 +46,7 @@ auth-zone:
     for-upstream: yes
 """
 
-HEAD = """\
+_ZONE_HEADER = """\
 $TTL 300
 @ IN SOA ns owner 1 3600 600 86400 60
 @ IN NS ns
@@ -55,25 +55,26 @@ ns IN A 127.0.0.1
 
 
 class Unbound:
-    """Answers for ``signed.test``, which it can prove, and ``insecure.test``, which it cannot; a context manager."""
+    """A context manager that resolves the DNSSEC-signed ``signed.test`` and the unsigned ``insecure.test``."""
 
     def __init__(self, directory: Path, *, signed: str, insecure: str = "", configuration: str = "") -> None:
-        """
-        Serve the records *signed* and *insecure* (zone files, RFC 1035 §5) out of *folder*.
+        """Write the configuration and the zones to *directory*.
 
         Args:
-            configuration: What an operator would write; ports and folders are the test's.
+            signed: The records of ``signed.test``, in zone file format (RFC 1035 §5).
+            insecure: The records of ``insecure.test``.
+            configuration: The operator's settings. The test's ports and directories are appended.
         """
         self.address = ("127.0.0.1", free_port(kind=socket.SOCK_DGRAM))
-        zone = dns.zone.from_text(HEAD + signed, "signed.test.", relativize=False)
+        zone = dns.zone.from_text(_ZONE_HEADER + signed, "signed.test.", relativize=False)
         key = ec.generate_private_key(ec.SECP256R1())
         public = dns.dnssec.make_dnskey(key.public_key(), dns.dnssectypes.Algorithm.ECDSAP256SHA256, flags=257)
         dns.dnssec.sign_zone(zone, keys=[(key, public)], lifetime=3600)
         zone.to_file(str(directory / "signed.test"))
-        (directory / "insecure.test").write_text("$ORIGIN insecure.test.\n" + HEAD + insecure)
+        (directory / "insecure.test").write_text("$ORIGIN insecure.test.\n" + _ZONE_HEADER + insecure)
         (directory / "anchor").write_text(f"signed.test. IN DNSKEY {public}\n")
         self._path = directory / "unbound.conf"
-        self._path.write_text(configuration + HOUSEHOLD.format(port=self.address[1], directory=directory))
+        self._path.write_text(configuration + _BASE_CONFIGURATION.format(port=self.address[1], directory=directory))
         self._log = directory / "unbound.log"
 
     def __enter__(self) -> Unbound:
@@ -81,10 +82,10 @@ class Unbound:
         with self._log.open("wb") as log:
             self._process = subprocess.Popen([PROGRAM, "-d", "-c", str(self._path)], stdout=log, stderr=log)
         deadline = time.monotonic() + MAX_WAIT_S
-        while not self._answers():
+        while not self._is_responding():
             if self._process.poll() is not None or time.monotonic() > deadline:
                 self.__exit__()
-                raise AssertionError(f"unbound does not run:\n{self._log.read_text()}")
+                raise AssertionError(f"unbound did not start:\n{self._log.read_text()}")
             time.sleep(0.05)
         return self
 
@@ -92,7 +93,7 @@ class Unbound:
         self._process.kill()
         self._process.wait()
 
-    def _answers(self) -> bool:
+    def _is_responding(self) -> bool:
         query = dns.message.make_query("ns.signed.test.", "A")
         try:
             return bool(dns.query.udp(query, self.address[0], timeout=1, port=self.address[1]).answer)

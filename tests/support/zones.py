@@ -1,6 +1,6 @@
-"""A dictionary that answers the questions of checks at once, and zones of the vector files for it.
+"""Answers the DNS queries of mail authentication checks from a dictionary, and converts conformance vectors' zones.
 
-Zones have the form of ``tests.support.dns_server``; texts of TXT records may be bytes.
+Zones use the format of ``tests.support.dns_server``. TXT strings may be bytes.
 """
 
 from __future__ import annotations
@@ -17,10 +17,9 @@ Zones = dict[str, Any]
 
 
 def openspf_zones(zonedata: Mapping[str, Any]) -> Zones:
-    """
-    Return a zone of the openspf suite in the form of ``tests.support.dns_server``.
+    """Convert a zone of the openspf suite to the format of ``tests.support.dns_server``.
 
-    Records of type SPF stand for TXT records where there are none; a name with a time-out has SERVFAIL for every type
+    SPF records are used as TXT records if the name has none. A name that times out returns SERVFAIL for every type
     that it has no record of.
     """
     return {_key(name): _openspf_entry(entries) for name, entries in zonedata.items()}
@@ -39,7 +38,7 @@ def _openspf_entry(entries: list[Any]) -> Zones | str:
         if kind == "rcode":
             times_out = True
         else:
-            entry.setdefault(kind, []).append(_octets(value) if kind in ("TXT", "SPF") else value)
+            entry.setdefault(kind, []).append(_encode_strings(value) if kind in ("TXT", "SPF") else value)
     spf = entry.pop("SPF", [])
     texts = entry.setdefault("TXT", spf)
     if texts in ([], [[b"NONE"]]):
@@ -49,13 +48,13 @@ def _openspf_entry(entries: list[Any]) -> Zones | str:
     return entry
 
 
-def _octets(value: str | list[str]) -> list[bytes]:
+def _encode_strings(value: str | list[str]) -> list[bytes]:
     strings = [value] if isinstance(value, str) else value
     return [string.encode("latin-1") for string in strings] or [b""]
 
 
 def split_zones(zones: Mapping[str, Any]) -> Zones:
-    """Return *zones* with their TXT records in strings of at most 255 octets, as DNS has them."""
+    """Return *zones* with their TXT records split into strings of at most 255 bytes, as DNS requires."""
     return {name: _split(entry) for name, entry in zones.items()}
 
 
@@ -66,27 +65,31 @@ def _split(entry: Any) -> Any:
     return entry | {"TXT": [[text[at : at + 255] for at in range(0, len(text), 255)] for text in texts]}
 
 
-def answer_from(zones: Mapping[str, Any], question: DnsQuery, aliases: int = 8) -> DnsAnswer:
-    """Return what a resolver makes of *zones* for *question*."""
-    entry = zones.get(_key(question.name))
+def answer_from(zones: Mapping[str, Any], query: DnsQuery, aliases: int = 8) -> DnsAnswer:
+    """Resolve *query* in *zones*, following at most *aliases* CNAMEs."""
+    entry = zones.get(_key(query.name))
     if entry is None:
         return DnsAnswer(DnsStatus.NO_NAME)
-    if isinstance(entry, Mapping) and "CNAME" in entry and question.record_type != "CNAME":
+    if isinstance(entry, Mapping) and "CNAME" in entry and query.record_type != "CNAME":
         alias = str(entry["CNAME"][0]).rstrip(".")
-        return answer_from(zones, DnsQuery(alias, question.record_type), aliases - 1) if aliases else _word("SERVFAIL")
-    records = entry if isinstance(entry, str) else entry.get(question.record_type, "NODATA")
+        return (
+            answer_from(zones, DnsQuery(alias, query.record_type), aliases - 1)
+            if aliases
+            else _negative_answer("SERVFAIL")
+        )
+    records = entry if isinstance(entry, str) else entry.get(query.record_type, "NODATA")
     return (
-        _word(records)
+        _negative_answer(records)
         if isinstance(records, str)
-        else DnsAnswer(DnsStatus.RECORDS, _plain(question.record_type, records))
+        else DnsAnswer(DnsStatus.RECORDS, _normalize_records(query.record_type, records))
     )
 
 
-def _word(word: str) -> DnsAnswer:
-    return DnsAnswer({"NXDOMAIN": DnsStatus.NO_NAME, "NODATA": DnsStatus.NO_DATA}.get(word, DnsStatus.FAILED))
+def _negative_answer(status: str) -> DnsAnswer:
+    return DnsAnswer({"NXDOMAIN": DnsStatus.NO_NAME, "NODATA": DnsStatus.NO_DATA}.get(status, DnsStatus.FAILED))
 
 
-def _plain(kind: str, records: list[Any]) -> tuple[Any, ...]:
+def _normalize_records(kind: str, records: list[Any]) -> tuple[Any, ...]:
     if kind == "TXT":
         strings = [[record] if isinstance(record, (str, bytes)) else record for record in records]
         return tuple(tuple(s if isinstance(s, bytes) else s.encode() for s in record) for record in strings)
@@ -96,12 +99,12 @@ def _plain(kind: str, records: list[Any]) -> tuple[Any, ...]:
 
 
 def run_with_zones(steps: DnsSteps[Any], zones: Mapping[str, Any], asked: list[DnsQuery] | None = None) -> Any:
-    """Return what *steps* comes to with the answers of *zones*; its questions are added to *asked*."""
+    """Run *steps* with answers from *zones*, and return its result. Its queries are appended to *asked*."""
     try:
-        questions = next(steps)
+        queries = next(steps)
         while True:
             if asked is not None:
-                asked += questions
-            questions = steps.send([answer_from(zones, question) for question in questions])
+                asked += queries
+            queries = steps.send([answer_from(zones, query) for query in queries])
     except StopIteration as end:
         return end.value

@@ -1,4 +1,4 @@
-"""For ``./scripts/test --days``: ``time.sleep`` asks for a way to sleep that ``faketime`` refuses."""
+"""Replaces ``time.sleep`` for ``./scripts/test --days``, because faketime breaks the call that it uses."""
 
 import select
 import time
