@@ -15,7 +15,7 @@ from compiling import ROOT, find_dependencies, sources
 from constructors import with_constructors
 
 import mtaq
-from tests.support.miscompiled import doubtful
+from tests.support.miscompiled import find_miscompiled
 
 MODULES = [name.removesuffix(".py").replace("/", ".") for name in sources()]
 
@@ -67,7 +67,7 @@ def test_no_module_has_constructs_that_mypyc_miscompiles(tmp_path: Path, monkeyp
     example = tmp_path / "traps.py"
     example.write_text(TRAPS)
     expected = {f"{example}:{number}" for number, line in enumerate(TRAPS.splitlines(), 1) if line.endswith("# trap")}
-    assert {place.partition(": ")[0] for place in doubtful([*sources(), str(example)])} == expected
+    assert {place.partition(": ")[0] for place in find_miscompiled([*sources(), str(example)])} == expected
 
 
 @pytest.mark.compiled

@@ -15,7 +15,7 @@ from mtaq.model.address import Address
 from mtaq.model.dns import DnsQuery, DnsStatus
 from tests.conformance.vectors import departs, params
 from tests.support.dns_server import DnsServer
-from tests.support.replay import LookUp, replayed
+from tests.support.replay import LookUp, run_with_replay
 from tests.support.zones import openspf_zones, run_with_zones
 
 SUITE = "spf/rfc7208"
@@ -52,7 +52,9 @@ async def test_result_and_explanation_match_openspf_suite_with_real_resolver(cas
 
 @pytest.mark.parametrize("case", params(SUITE))
 def test_pyspf_agrees_with_openspf_suite(case: dict[str, Any]) -> None:
-    word, _, explanation = run_with_zones(replayed(with_pyspf(case)), openspf_zones(case["scenario"]["zonedata"]))
+    word, _, explanation = run_with_zones(
+        run_with_replay(with_pyspf(case)), openspf_zones(case["scenario"]["zonedata"])
+    )
     assert (word in case["result"]) is (case["id"] not in PYSPF_FAILS)
     if case.get("explanation", "DEFAULT") != "DEFAULT":
         assert explanation == case["explanation"]

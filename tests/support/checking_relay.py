@@ -78,7 +78,7 @@ def inbox(relay: CheckingRelay, queue: str = "inbox") -> Generator[dict[str, Any
     return messages(relay.address, queue)
 
 
-def proxied(client_ip: str) -> bytes:
+def proxy_header(client_ip: str) -> bytes:
     """Return a PROXY protocol v1 header for *client_ip*."""
     ip = ipaddress.ip_address(client_ip)
     server_ip = "192.0.2.25" if ip.version == 4 else "2001:db8::25"
@@ -89,7 +89,7 @@ class Client(RawSmtpClient):
     """A client that appears to connect from *client_ip*, and has already sent EHLO."""
 
     def __init__(self, port: int, client_ip: str = "192.0.2.1", helo: str = "client.test") -> None:
-        super().__init__(port, begin=proxied(client_ip))
+        super().__init__(port, begin=proxy_header(client_ip))
         reply = self.say(f"EHLO {helo}")
         if not reply.startswith("250"):
             raise CommandRejected(reply)

@@ -86,7 +86,7 @@ def signed(content: bytes, key: Key, tags: Mapping[str, str] | None = None) -> b
     return field + (sign(key, digest) if b == "?" else b).encode() + b"\r\n" + content
 
 
-def sealed(
+def add_arc_set(
     content: bytes, instance: int, key: Key, *, cv: str = "", domain: str = "", names: str = "from:to:subject"
 ) -> bytes:
     """Return *content* with another ARC set prepended, by default for ``d=<instance>.example`` and selector ``s1``."""

@@ -19,7 +19,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from tests.support.ports import free_port
-from tests.support.processes import go_on, running, wait_for_tcp
+from tests.support.processes import running, sleep_before_retry, wait_for_tcp
 from tests.support.programs import program_path
 from tests.support.waiting import MAX_WAIT_S
 
@@ -234,4 +234,4 @@ def _wait_for_udp(port: int, process: subprocess.Popen[bytes]) -> None:
                 sock.bind(("127.0.0.1", port))
             except OSError:
                 return
-        go_on(process, deadline_s)
+        sleep_before_retry(process, deadline_s)

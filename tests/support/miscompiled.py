@@ -17,7 +17,7 @@ Position = tuple[int, int, int | None]
 _AWAIT_NODES = ast.Await, ast.AsyncWith, ast.AsyncFor
 
 
-def doubtful(files: Sequence[str]) -> list[str]:
+def find_miscompiled(files: Sequence[str]) -> list[str]:
     """Return ``file:line: expression`` for each suspect construct in *files*."""
     sources, options = process_options([*MYPY_OPTIONS, "--no-incremental", "--cache-dir=/dev/null", *files])
     options.export_types = options.preserve_asts = True

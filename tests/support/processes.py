@@ -39,10 +39,10 @@ def wait_for_tcp(port: int, process: subprocess.Popen[bytes], *, seconds: float)
             socket.create_connection(("127.0.0.1", port), 1).close()
             return
         except OSError:
-            go_on(process, deadline_s)
+            sleep_before_retry(process, deadline_s)
 
 
-def go_on(process: subprocess.Popen[bytes], deadline_s: float) -> None:
+def sleep_before_retry(process: subprocess.Popen[bytes], deadline_s: float) -> None:
     """Sleep before the next poll. Raise ``RuntimeError`` if *process* has exited or the deadline has passed."""
     if process.poll() is not None or time.monotonic() > deadline_s:
         raise RuntimeError(f"{process.args!r} did not start (status {process.returncode})")

@@ -23,7 +23,7 @@ class Unanswered(BaseException):
     """Aborts the check. It is not an ``Exception``, so that libraries' handlers don't catch it."""
 
 
-def replayed(check: Callable[[LookUp], T]) -> DnsSteps[T]:
+def run_with_replay(check: Callable[[LookUp], T]) -> DnsSteps[T]:
     """Run *check* with all its queries answered, and pass on its result or exception.
 
     Args:

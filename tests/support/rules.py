@@ -29,7 +29,7 @@ def about(*, for_s: float | None = None, automatic: bool = False, reason: str = 
     return {"reason": reason, "expires_at": expires_at, "automatic": automatic, "created_at": START}
 
 
-def control(*rules: Rule, clock: Clock | None = None) -> LiveRules:
+def rule_set(*rules: Rule, clock: Clock | None = None) -> LiveRules:
     """Return a rule set that contains only *rules*."""
     by_type: dict[str, list[Rule]] = {}
     for rule in rules:

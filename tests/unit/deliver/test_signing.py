@@ -36,7 +36,7 @@ from mtaq.state.rules.dkim import DkimKey, parse_key_fields
 from mtaq.telemetry.events import EventLog
 from tests.support.delivery import NAMES, Lines, options
 from tests.support.keys import ed25519_pem, ed25519_record, rsa_pem, rsa_record, signing_key
-from tests.support.rules import about, control
+from tests.support.rules import about, rule_set
 from tests.support.zones import Zones, answer_from, run_with_zones
 
 pytestmark = pytest.mark.compiled
@@ -69,7 +69,7 @@ class Harness:
         self.lines, self.asked, self.threads = Lines(), list[DnsQuery](), list[threading.Thread]()
         self._zones = zones
         self.signing = SigningPlanner(
-            control(*keys),
+            rule_set(*keys),
             names,
             new_dns_lookup=self._inquire if resolves else None,
             events=EventLog(self.lines, node="test", clock=lambda: NOW),

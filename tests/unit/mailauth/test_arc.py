@@ -15,7 +15,7 @@ from mtaq.mailauth.arc_chain import MAX_INSTANCES, find_chain
 from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.verdict import Verdict
 from mtaq.model.dns import DnsQuery
-from tests.support.dkim_signer import MESSAGE, ed25519_key, private_pem, record, rsa_key, sealed
+from tests.support.dkim_signer import MESSAGE, add_arc_set, ed25519_key, private_pem, record, rsa_key
 from tests.support.zones import Zones, run_with_zones
 
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
@@ -41,7 +41,7 @@ def result_and_reason(content: bytes) -> tuple[str, str | None]:
 def chain(length: int) -> bytes:
     content = MESSAGE
     for instance in range(1, length + 1):
-        content = sealed(content, instance, KEY)
+        content = add_arc_set(content, instance, KEY)
     return content
 
 
@@ -76,8 +76,8 @@ def test_newest_key_is_looked_up_first() -> None:
 
 def test_chain_passes_after_mailing_list_modifies_body() -> None:
     """`oldest-pass` identifies the first signature made after the modification."""
-    content = sealed(chain(2) + b"--\r\nUnsubscribe.\r\n", 3, ed25519_key(), domain="ed.example")
-    result = verify_chain(sealed(content, 4, KEY))
+    content = add_arc_set(chain(2) + b"--\r\nUnsubscribe.\r\n", 3, ed25519_key(), domain="ed.example")
+    result = verify_chain(add_arc_set(content, 4, KEY))
     assert (result.result, result.oldest_pass, result.instances) == ("pass", 3, 4)
     assert result.verdicts()[0].properties == (("header.oldest-pass", "3"),)
 
@@ -141,7 +141,7 @@ def test_more_than_fifty_sets_fail_without_dns_queries() -> None:
 def test_header_covered_by_many_signatures_is_canonicalized_once(monkeypatch: pytest.MonkeyPatch) -> None:
     content = MESSAGE.replace(b"Subject:", b"Subject: " + b"a " * 9_000)
     for instance in range(1, 11):
-        content = sealed(content, instance, KEY)
+        content = add_arc_set(content, instance, KEY)
     worked = []
     canonical = dkim_message.canonicalize_field
     monkeypatch.setattr(
@@ -156,7 +156,7 @@ def test_header_covered_by_many_signatures_is_canonicalized_once(monkeypatch: py
 @pytest.mark.parametrize(("instance", "cv"), [(1, "pass"), (2, "none"), (1, "yes"), (2, "PASS")])
 def test_cv_value_must_match_instance(instance: int, cv: str) -> None:
     """The first seal must have cv=none, and later seals cv=pass."""
-    assert result_and_reason(sealed(chain(instance - 1), instance, KEY, cv=cv)) == (
+    assert result_and_reason(add_arc_set(chain(instance - 1), instance, KEY, cv=cv)) == (
         "fail",
         "invalid cv= value for this instance",
     )
@@ -165,8 +165,8 @@ def test_cv_value_must_match_instance(instance: int, cv: str) -> None:
 @pytest.mark.parametrize("instance", [1, 2])
 def test_chain_marked_cv_fail_fails_without_dns_queries(instance: int) -> None:
     """See RFC 8617 §5.2 step 2."""
-    content = sealed(chain(instance - 1), instance, KEY, cv="fail")
-    for last in (content, sealed(content, instance + 1, KEY)):
+    content = add_arc_set(chain(instance - 1), instance, KEY, cv="fail")
+    for last in (content, add_arc_set(content, instance + 1, KEY)):
         queries: list[DnsQuery] = []
         result = verify_chain(last, queries)
         assert (result.result, result.reason) == ("fail", "an earlier hop marked the chain as failed (cv=fail)")
@@ -174,16 +174,16 @@ def test_chain_marked_cv_fail_fails_without_dns_queries(instance: int) -> None:
 
 
 def test_key_lookup_timeout_is_temperror_only_if_key_is_needed() -> None:
-    newest = verify_chain(sealed(chain(1), 2, KEY, domain="silent.example"))
+    newest = verify_chain(add_arc_set(chain(1), 2, KEY, domain="silent.example"))
     assert (newest.result, newest.reason) == (
         "temperror",
         "signature 2: temporary DNS failure looking up the public key",
     )
-    seal = verify_chain(sealed(sealed(MESSAGE, 1, KEY, domain="silent.example"), 2, KEY))
+    seal = verify_chain(add_arc_set(add_arc_set(MESSAGE, 1, KEY, domain="silent.example"), 2, KEY))
     assert (seal.result, seal.reason) == ("temperror", "seal 1: temporary DNS failure looking up the public key")
-    unknown = verify_chain(sealed(MESSAGE, 1, KEY, domain="nowhere.example"))
+    unknown = verify_chain(add_arc_set(MESSAGE, 1, KEY, domain="nowhere.example"))
     assert (unknown.result, unknown.reason) == ("fail", "signature 1: no public key found in DNS")
-    broken = verify_chain(sealed(chain(1), 2, KEY, domain="silent.example").replace(b"lost", b"won"))
+    broken = verify_chain(add_arc_set(chain(1), 2, KEY, domain="silent.example").replace(b"lost", b"won"))
     assert broken.result == "fail"
 
 
@@ -196,7 +196,7 @@ def test_key_lookup_timeout_is_temperror_only_if_key_is_needed() -> None:
 )
 def test_message_signature_must_cover_from_but_not_arc_seal(names: str, reason: str) -> None:
     """See RFC 8617 §4.1.2."""
-    assert result_and_reason(sealed(MESSAGE, 1, KEY, names=names)) == ("fail", reason)
+    assert result_and_reason(add_arc_set(MESSAGE, 1, KEY, names=names)) == ("fail", reason)
 
 
 def test_additional_unsigned_from_header_fails() -> None:

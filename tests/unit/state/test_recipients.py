@@ -11,14 +11,14 @@ from mtaq.state import suppressions
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.force_error import ForcedError, find_forced_error
 from mtaq.state.suppressions import Suppressions, find_suppression
-from tests.support.rules import START, Clock, about, control, suppression
+from tests.support.rules import START, Clock, about, rule_set, suppression
 
 ANN = Address("Ann", "example.com")
 
 
 def holding(*entries, clock: Clock | None = None) -> LiveRules:
     """Return a rule set with these suppressions."""
-    live = control(clock=clock)
+    live = rule_set(clock=clock)
     live.tables["suppressions"] = Suppressions()
     live.tables["suppressions"].update(entries, ())
     return live
@@ -104,7 +104,7 @@ def test_most_specific_forced_error_wins():
     ]
 
     def text(*, sender: str = "", tags: tuple[str, ...] = (), recipient: Address = ANN) -> str | None:
-        found = find_forced_error(control(*errors), recipient, sender_domain=sender, tags=tags)
+        found = find_forced_error(rule_set(*errors), recipient, sender_domain=sender, tags=tags)
         return None if found is None else found.text
 
     assert text(tags=("spring",)) == "tag"

@@ -8,7 +8,7 @@ from mtaq.state.replies import ReplyPattern
 from mtaq.state.rules.flood import FloodPattern, find_flood_pattern
 from mtaq.state.rules.response import ResponsePattern, find_response_pattern
 from mtaq.state.scopes import Scope
-from tests.support.rules import about, control, place
+from tests.support.rules import about, place, rule_set
 
 EVERYWHERE = Scope()
 
@@ -18,7 +18,7 @@ def flood(position: int = 1, scope: Scope = EVERYWHERE, **reply: str):
 
 
 def matches(pattern: ReplyPattern, code: int | None, status: str | None, text: str) -> bool:
-    live = control(FloodPattern(position=1, reply=pattern, scope=Scope(), pause_s=60, **about()))
+    live = rule_set(FloodPattern(position=1, reply=pattern, scope=Scope(), pause_s=60, **about()))
     return find_flood_pattern(live, place(), code=code, status=status, text=text) is not None
 
 
@@ -57,9 +57,9 @@ def test_only_start_of_long_reply_is_matched():
 def test_matching_pattern_with_lowest_position_wins():
     wide, narrow = flood(1, code="421"), flood(2, Scope(domain="example.com"), code="4")
     reply_fields = {"status": None, "text": ""}
-    assert find_flood_pattern(control(narrow, wide), place(), code=421, **reply_fields) == wide
-    assert find_flood_pattern(control(narrow, wide), place(), code=450, **reply_fields) == narrow
-    assert find_flood_pattern(control(narrow, wide), place(domain="example.org"), code=450, **reply_fields) is None
+    assert find_flood_pattern(rule_set(narrow, wide), place(), code=421, **reply_fields) == wide
+    assert find_flood_pattern(rule_set(narrow, wide), place(), code=450, **reply_fields) == narrow
+    assert find_flood_pattern(rule_set(narrow, wide), place(domain="example.org"), code=450, **reply_fields) is None
 
 
 def test_response_pattern_also_requires_state_tag_and_scope():
@@ -69,7 +69,7 @@ def test_response_pattern_also_requires_state_tag_and_scope():
     )  # fmt: skip
     good = {"code": 550, "status": None, "text": "blocked", "state": "rcptto", "tags": ("spring",)}
     there = place(pools=("bulk",))
-    live = control(pattern)
+    live = rule_set(pattern)
     assert find_response_pattern(live, there, **good) == pattern
     assert find_response_pattern(live, place(), **good) is None
     for other in ({"state": "data"}, {"tags": ()}, {"text": "fine"}):

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from mtaq.state.rules.rewrite import MAX_ADDRESS_LENGTH, MAX_APPLIED_RULES, RewriteRule, rewrite
-from tests.support.rules import START, Clock, about, control
+from tests.support.rules import START, Clock, about, rule_set
 
 
 def rule(position: int = 1, **fields: object):
@@ -15,7 +15,7 @@ def rule(position: int = 1, **fields: object):
 
 
 def recipients(*rules, recipient: str, envelope: str = "a@sender.example", tags: tuple[str, ...] = ()):
-    done = rewrite(control(*rules), envelope, recipient, tags=tags)
+    done = rewrite(rule_set(*rules), envelope, recipient, tags=tags)
     return None if done is None else done.recipient
 
 
@@ -43,7 +43,7 @@ def test_new_recipient_can_use_captured_groups(fields, expected):
 
 
 def test_envelope_sender_can_be_matched_and_rewritten():
-    live = control(
+    live = rule_set(
         rule(1, envelope="*@shop.example", new_envelope=r"\1@mail.shop.example"),
         rule(2, envelope="", recipient="*@example.com", properties={"pool": "notices"}),
     )
@@ -56,7 +56,7 @@ def test_rules_apply_in_order_and_at_most_once():
     there = rule(1, recipient="*@a.example", new_recipient=r"\1@b.example")
     back = rule(2, recipient="*@b.example", new_recipient=r"\1@a.example")
     longer = rule(3, recipient="*@a.example", new_recipient=r"x\1@a.example")
-    done = rewrite(control(longer, back, there), "", "ann@a.example", tags=())
+    done = rewrite(rule_set(longer, back, there), "", "ann@a.example", tags=())
     assert (done.recipient, done.rules) == ("xann@a.example", (there.id, back.id, longer.id))
 
 
@@ -67,7 +67,7 @@ def test_last_flag_stops_further_rules():
 
 
 def test_rules_match_and_change_tags_and_properties():
-    live = control(
+    live = rule_set(
         rule(1, recipient="*@example.com", tag="spring", remove_tags=["spring"], add_tags=["summer"]),
         rule(2, recipient="*@example.com", tag="summer", properties={"ips": ["192.0.2.1"], "pool": None}),
         rule(3, recipient="*@example.com", tag="spring", properties={"pool": "never"}),
@@ -82,13 +82,13 @@ def test_address_length_and_number_of_applied_rules_are_limited():
     assert recipients(longer, recipient="x" * MAX_ADDRESS_LENGTH + "@a.example") is None
     assert recipients(longer, recipient="x" * 200 + "@a.example") is None
     many = [rule(number, recipient=f"*{'*' * number}@a.example", add_tags=[str(number)]) for number in range(60)]
-    done = rewrite(control(*many), "", "ann@a.example", tags=())
+    done = rewrite(rule_set(*many), "", "ann@a.example", tags=())
     assert len(done.rules) == MAX_APPLIED_RULES
 
 
 def test_expired_rule_does_not_apply():
     clock = Clock()
-    live = control(rule(recipient="*@a.example", add_tags=["x"], **about(for_s=60)), clock=clock)
+    live = rule_set(rule(recipient="*@a.example", add_tags=["x"], **about(for_s=60)), clock=clock)
     assert rewrite(live, "", "ann@a.example", tags=()) is not None
     clock.now = START + timedelta(seconds=60)
     assert rewrite(live, "", "ann@a.example", tags=()) is None

@@ -17,14 +17,14 @@ from mtaq.state.rules.throttle import Limits, compute_limits
 from mtaq.state.rules.tls import TlsLevel, tls_level
 from mtaq.state.rules.warm_up import WarmUp, daily_cap
 from mtaq.state.scopes import DeliveryPath, Scope
-from tests.support.rules import START, Clock, about, control, place
+from tests.support.rules import START, Clock, about, place, rule_set
 
 PEM = generate("ed25519-sha256")
 
 
 def test_pause_with_latest_expiry_is_reported():
     clock = Clock()
-    live = control(
+    live = rule_set(
         Pause(scope=Scope(), **about(for_s=60, reason="short")),
         Pause(scope=Scope(domain="example.com"), **about(for_s=600, reason="long")),
         Pause(scope=Scope(domain="example.org"), **about(reason="for ever")),
@@ -41,7 +41,7 @@ def test_pause_with_latest_expiry_is_reported():
 
 
 def test_warm_up_cap_grows_daily_and_counts_per_source_and_day():
-    live = control(
+    live = rule_set(
         WarmUp(scope=Scope(pool="new"), starts_on=date(2026, 3, 1), steps=(50, 100, 0), **about()),
         WarmUp(scope=Scope(pool="new", domain="*.example.com"), starts_on=date(2026, 3, 1), steps=(5,), **about()),
     )
@@ -71,7 +71,7 @@ def test_dkim_key_signs_its_domains_during_its_validity_period():
         domain="example.com", selector="next", **parse_key_fields(PEM), signs=("example.com", "*.example.com"),
         starts_at=START + timedelta(seconds=60), **about(),
     )  # fmt: skip
-    live = control(now, next_one, clock=clock)
+    live = rule_set(now, next_one, clock=clock)
     assert dkim_keys(live, "example.com") == [now]
     assert dkim_keys(live, "sub.example.com") == []
     clock.now += timedelta(seconds=60)
@@ -82,7 +82,7 @@ def test_dkim_key_signs_its_domains_during_its_validity_period():
 
 def test_pool_is_found_by_name_and_by_member():
     bulk = Pool(name="bulk", members=(PoolMember("192.0.2.1", 3), PoolMember("192.0.2.2")), **about())
-    live = control(bulk, Pool(name="all", members=(PoolMember("192.0.2.1"),), **about()))
+    live = rule_set(bulk, Pool(name="all", members=(PoolMember("192.0.2.1"),), **about()))
     assert find_pool(live, "bulk") == bulk
     assert find_pool(live, "none") is None
     assert [live.with_pools(place(source)).pools for source in ("192.0.2.1", "192.0.2.2", "192.0.2.3", None)] == [
@@ -93,7 +93,7 @@ def test_pool_is_found_by_name_and_by_member():
 def test_exact_dns_override_wins_over_wildcard():
     own = DnsOverride(domain="a.example.com", hosts=(OverrideHost("mx.example.net", 2525),), **about())
     below = DnsOverride(domain="*.example.com", hosts=(OverrideHost("192.0.2.9"),), **about())
-    live = control(own, below)
+    live = rule_set(own, below)
     assert dns_override(live, "a.example.com") == own
     assert dns_override(live, "b.example.com") == below
     assert dns_override(live, "example.com") is None
@@ -107,7 +107,7 @@ def test_most_specific_unexpired_tls_level_wins():
         "verified": Scope(site="*.example.net"),
         "optional": Scope(site="mx.example.net"),
     }
-    live = control(
+    live = rule_set(
         *(TlsLevel(scope=scope, level=level, **about()) for level, scope in scopes.items()),
         TlsLevel(scope=Scope(), level="opportunistic", **about(for_s=60)),
         clock=clock,
@@ -124,7 +124,7 @@ def test_most_specific_unexpired_tls_level_wins():
     assert [level("example.com", site) for site in ("mx.example.org", None)] == ["opportunistic", "opportunistic"]
     clock.now += timedelta(seconds=60)
     assert level("example.com", "mx.example.org") is None
-    assert tls_level(control(), DeliveryPath("example.com")) is None
+    assert tls_level(rule_set(), DeliveryPath("example.com")) is None
 
 
 class Added:
@@ -198,7 +198,7 @@ def control_of_nothing():
 
 def test_callbacks_run_only_for_actual_changes():
     changes: list[frozenset[str]] = []
-    live = control()
+    live = rule_set()
     live.on_change(changes.append)
     live.notify_changed({"pauses"})
     live.notify_changed(set())

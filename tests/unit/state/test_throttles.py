@@ -9,7 +9,7 @@ import pytest
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.rules.throttle import NO_LIMITS, Limits, Throttle, compute_limits
 from mtaq.state.scopes import Scope
-from tests.support.rules import START, Clock, about, control, place
+from tests.support.rules import START, Clock, about, place, rule_set
 
 EVERYWHERE = Scope()
 
@@ -20,12 +20,12 @@ def per_minute(messages: float, scope: Scope = EVERYWHERE, **more: object):
 
 
 def test_no_limits_without_matching_throttle():
-    assert compute_limits(control(), place()) == NO_LIMITS
-    assert compute_limits(control(per_minute(5, Scope(domain="example.org"))), place()) == NO_LIMITS
+    assert compute_limits(rule_set(), place()) == NO_LIMITS
+    assert compute_limits(rule_set(per_minute(5, Scope(domain="example.org"))), place()) == NO_LIMITS
 
 
 def test_most_specific_throttle_wins_for_each_limit():
-    live = control(
+    live = rule_set(
         Throttle(scope=Scope(), limits=Limits(messages_per_minute=100, connections=9, ready_messages=50), **about()),
         Throttle(scope=Scope(domain="example.com"), limits=Limits(messages_per_minute=10), **about()),
         Throttle(scope=Scope(source="192.0.2.1", domain="example.com"), limits=Limits(connections=2), **about()),
@@ -39,7 +39,7 @@ def test_most_specific_throttle_wins_for_each_limit():
 
 
 def test_zero_overrides_limit_of_broader_throttle():
-    live = control(per_minute(100), per_minute(0, Scope(domain="example.com")))
+    live = rule_set(per_minute(100), per_minute(0, Scope(domain="example.com")))
     assert compute_limits(live, place()).messages_per_minute.amount == 0
 
 
@@ -60,7 +60,7 @@ def test_zero_overrides_limit_of_broader_throttle():
     ],
 )
 def test_counters_are_per_source_and_destination_unless_shared(options, other, shared):
-    live = control(per_minute(5, **options))
+    live = rule_set(per_minute(5, **options))
     first, second = compute_limits(live, place()), compute_limits(live, other)
     assert (first.messages_per_minute.counter == second.messages_per_minute.counter) is shared
     assert len(first.messages_per_minute.counter) <= 100
@@ -68,13 +68,13 @@ def test_counters_are_per_source_and_destination_unless_shared(options, other, s
 
 def test_each_limit_of_a_throttle_has_its_own_counter():
     entry = Throttle(scope=Scope(), limits=Limits(messages_per_minute=1, connections=1), **about())
-    limits = compute_limits(control(entry), place())
+    limits = compute_limits(rule_set(entry), place())
     assert limits.messages_per_minute.counter != limits.connections.counter
 
 
 def test_broader_throttle_applies_after_specific_one_expires():
     clock = Clock()
-    live = control(per_minute(100), per_minute(10, Scope(domain="example.com"), **about(for_s=60)), clock=clock)
+    live = rule_set(per_minute(100), per_minute(10, Scope(domain="example.com"), **about(for_s=60)), clock=clock)
     assert compute_limits(live, place()).messages_per_minute.amount == 10
     clock.now = START + timedelta(seconds=60)
     assert compute_limits(live, place()).messages_per_minute.amount == 100
@@ -82,7 +82,7 @@ def test_broader_throttle_applies_after_specific_one_expires():
 
 @pytest.mark.parametrize(("manual", "expected"), [(100, 10), (5, 5), (0, 10)])
 def test_automatic_throttle_can_only_lower_manual_limit(manual, expected):
-    live = control(per_minute(manual, Scope(source="192.0.2.1", domain="example.com")))
+    live = rule_set(per_minute(manual, Scope(source="192.0.2.1", domain="example.com")))
     live.add(per_minute(10, Scope(site="mx.example.net"), **about(automatic=True, for_s=60)))
     assert compute_limits(live, place()).messages_per_minute.amount == expected
 
@@ -95,7 +95,7 @@ def test_rule_tester_explains_which_throttle_wins():
     test = RULE_TYPES["throttles"].test
 
     def told(*throttles: Throttle) -> list[tuple[str, bool, str]]:
-        rows = test.run(control(*throttles), values | {"why": True})
+        rows = test.run(rule_set(*throttles), values | {"why": True})
         return [(row["throttle"], row["counts"], row["because"]) for row in rows]
 
     assert told(wide, narrow) == [
@@ -107,4 +107,4 @@ def test_rule_tester_explains_which_throttle_wins():
         (flood.id, True, "automatic backoff with a lower limit"),
         (narrow.id, False, f"{flood.id} is lower"),
     ]
-    assert [row["throttle"] for row in test.run(control(wide, narrow), values)] == [narrow.id, wide.id]
+    assert [row["throttle"] for row in test.run(rule_set(wide, narrow), values)] == [narrow.id, wide.id]

@@ -25,7 +25,7 @@ from mtaq.state.rules.route import RouteRule, default_route, match_route
 from mtaq.state.rules.throttle import Limits, Throttle
 from mtaq.state.scopes import DeliveryPath, Scope
 from tests.support.cli import run_cli
-from tests.support.rules import about, control
+from tests.support.rules import about, rule_set
 
 pytestmark = pytest.mark.compiled
 
@@ -114,7 +114,7 @@ CONDITIONS: dict[str, dict[str, Any]] = {
     ],
 )
 def test_most_specific_route_wins(domain: str, sender: str, tags: list[str], expected: str | None) -> None:
-    rules = control(*(RouteRule(name=name, direct=True, **fields, **about()) for name, fields in CONDITIONS.items()))
+    rules = rule_set(*(RouteRule(name=name, direct=True, **fields, **about()) for name, fields in CONDITIONS.items()))
     route = match_route(rules, domain, sender, tags)
     assert (route and route.name) == expected
 
@@ -124,13 +124,13 @@ def test_smarthost_preset_limits_are_per_account_and_overridable() -> None:
     rule = default_route(options)
     route, other = build_smarthost_route(rule), build_smarthost_route(replace(rule, username="c"))
     path = DeliveryPath("example.com", route.site, "192.0.2.1")
-    limits: Any = route_limits(control(), path, route, options)
+    limits: Any = route_limits(rule_set(), path, route, options)
     assert (limits.connections.amount, limits.messages_per_minute.amount) == (3, 30)
     assert limits.messages_per_minute.per_transaction
-    assert route_limits(control(), path._replace(source="192.0.2.2"), route, options) == limits
-    assert route_limits(control(), path, other, options) != limits
-    assert possible_limits(control(), path, options) == [limits]
-    rules = control(Throttle(scope=Scope(), limits=Limits(messages_per_minute=99), **about()))
+    assert route_limits(rule_set(), path._replace(source="192.0.2.2"), route, options) == limits
+    assert route_limits(rule_set(), path, other, options) != limits
+    assert possible_limits(rule_set(), path, options) == [limits]
+    rules = rule_set(Throttle(scope=Scope(), limits=Limits(messages_per_minute=99), **about()))
     limits = route_limits(rules, path, route, options)
     assert (limits.connections.amount, limits.messages_per_minute.amount) == (3, 99)
     assert route_limits(rules, path, route, replace(options, delivery_connections_per_site=1)).connections is None
@@ -138,15 +138,15 @@ def test_smarthost_preset_limits_are_per_account_and_overridable() -> None:
 
 def test_large_mailbox_providers_have_default_limits() -> None:
     paths = [DeliveryPath("example.com", f"{name}.mail.protection.outlook.com") for name in "ab"]
-    first, second = (route_limits(control(), path, Route(path.site or "", (), 25), DeliverOptions()) for path in paths)
+    first, second = (route_limits(rule_set(), path, Route(path.site or "", (), 25), DeliverOptions()) for path in paths)
     assert first == second
     assert first.connections is not None
     assert first.connections.amount == 5
     reply: dict[str, Any] = {"code": 451, "status": "4.7.500", "text": "Server busy"}
-    assert find_flood_pattern(control(), paths[0], **reply) is not None
-    assert find_flood_pattern(control(), paths[0]._replace(is_smarthost=True), **reply) is None
+    assert find_flood_pattern(rule_set(), paths[0], **reply) is not None
+    assert find_flood_pattern(rule_set(), paths[0]._replace(is_smarthost=True), **reply) is None
     own = Throttle(scope=Scope(domain="example.com"), limits=Limits(connections=9), **about())
-    assert find_flood_pattern(control(own), paths[0], **reply) is None
+    assert find_flood_pattern(rule_set(own), paths[0], **reply) is None
 
 
 @pytest.mark.parametrize(
