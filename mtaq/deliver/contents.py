@@ -28,7 +28,7 @@ from mtaq.templating.render import list_attachment_keys, render_message_async
 
 #: A message fails after this many attempts with missing or corrupt content.
 MAX_LOST_ATTEMPTS = 3
-#: Maximum bytes loaded into memory per message: its template and attachments, or a body that has to be converted.
+#: Maximum bytes of templates and attachments loaded into memory per message.
 MAX_LOADED_BYTES = 50_000_000
 
 

@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from mtaq.deliver.contents import MAX_LOADED_BYTES
 from mtaq.limits.memory import MemoryBudget, MemoryLease
 from mtaq.model.errors import StoreUnavailable
 from mtaq.model.message import StoredBody
@@ -20,6 +19,8 @@ from mtaq.smtp.data import has_long_line
 
 #: Loading a body of this size takes about as much memory as streaming it.
 SMALL_BODY_BYTES = 2_500_000
+#: Larger bodies are sent unchanged. Conversion takes up to eight times a body's size in memory.
+MAX_LOADED_BYTES = 25_000_000
 #: Well within the five minutes that a server waits for a command (RFC 5321 §4.5.3.2.7).
 MEMORY_WAIT_S = 60.0
 MAX_CACHED_SCANS = 1000
