@@ -53,10 +53,11 @@ def _find_group(candidates: list[list[Record]], record: Record) -> list[Record] 
 
 def _is_inbox_group(group: list[Record]) -> bool:
     """Return whether the events concern a received message before a script made its copies."""
-    return all(map(_is_inbox_event, group))
+    return all(map(is_inbox_event, group))
 
 
-def _is_inbox_event(event: Record) -> bool:
+def is_inbox_event(event: Record) -> bool:
+    """Return whether an event concerns a received message, rather than one of the copies that a script made."""
     name, message_id = event.get("event"), event.get("message_id")
     if event.get("copy_id"):
         return name in ("message.cancelled", "message.consumed") and event["copy_id"] == message_id

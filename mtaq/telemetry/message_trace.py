@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NamedTuple
 
 from mtaq.model.times import humanize_duration
-from mtaq.telemetry.copy_events import choose_reported_copies, get_copy_id, group_by_copy
+from mtaq.telemetry.copy_events import choose_reported_copies, get_copy_id, group_by_copy, is_inbox_event
 from mtaq.telemetry.event_order import order_message_events
 from mtaq.telemetry.event_types import EVENTS
 from mtaq.telemetry.events import Record
@@ -233,7 +233,9 @@ def _build_trace(
         if not (is_dead and event.get("event") == "message.consumed"):  # it left the inbox as a dead letter
             steps.append(_build_event_step(event, transcripts))
     steps.sort(key=lambda step: step.at)
-    source_records = [*reversed(events), inbound_record or {}]
+    # An inbox event may be recorded last, but has the envelope from before the script changed it.
+    newest_first = events[::-1]
+    source_records = [*sorted(newest_first, key=is_inbox_event), inbound_record or {}]
     last_event = _find_deciding_event(events)
     copy_id = _find_first_value(source_records, "copy_id") or message_id
     # Events leave the parent out if it is the received message.

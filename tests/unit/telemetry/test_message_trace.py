@@ -127,6 +127,20 @@ def test_dead_lettered_message_is_not_traced_as_consumed():
     assert [step.title for step in trace.steps] == ["Received", "Dead"]
 
 
+@pytest.mark.parametrize(
+    "inbox_event", [{"event": "message.consumed"}, {"event": "message.cancelled", "copy_id": f"{ID}.1"}]
+)
+def test_copies_keep_their_envelope_when_an_inbox_event_is_recorded_late(inbox_event):
+    envelopes = {"copy.a": ("list@shop.example", "bob@example.com"), "copy.b": ("", "eve@example.com")}
+    copies = [
+        DELIVERED | {"copy_id": copy_id, "reverse_path": sender, "forward_path": recipient}
+        for copy_id, (sender, recipient) in envelopes.items()
+    ]
+    original = {name: DELIVERED[name] for name in ("message_id", "reverse_path", "forward_path")}
+    traces = build_traces([ACCEPTED, *copies, original | inbox_event | {"at": "2026-12-15T14:02:15Z"}])
+    assert {trace.copy_id: (trace.sender, trace.recipient) for trace in traces} == envelopes
+
+
 def test_long_subject_is_truncated_in_summary():
     (trace,) = build_traces([ACCEPTED | {"subject": "Your invoice " * 70}, DELIVERED])
     assert trace.answer.startswith("“Your invoice Your")
