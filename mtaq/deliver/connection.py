@@ -340,6 +340,9 @@ class OutboundConnection:
         while session.sending_content:
             if session.needs_content and stored_body is not None:
                 session.add_content(await anext(stored_body, None))
+            if self._stream.can_write_now:
+                self._stream.write(session.data_to_send())
+                continue
             readable_future = self._stream.wait_readable()
             drain_task = asyncio.ensure_future(self._stream.drain())
             drain_task.add_done_callback(_ignore_exception)

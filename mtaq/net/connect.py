@@ -61,6 +61,11 @@ class TcpStream(asyncio.Protocol):
         """The TLS session, or ``None`` for plaintext."""
         return cast("ssl.SSLObject | None", self._transport.get_extra_info("ssl_object"))
 
+    @property
+    def can_write_now(self) -> bool:
+        """Whether the write buffer has room, and no input, EOF or error is waiting to be read."""
+        return not (self._writing_paused or self._is_readable())
+
     async def read(self, deadline: float | None = None) -> bytes:
         """Read up to 64 KB; return empty bytes at EOF. Supports one reader at a time.
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from mtaq.model.reply import Reply
-from mtaq.smtp.data import validate_content
+from mtaq.smtp.data import find_leading_dot, validate_content
 
 #: An unterminated line longer than this is processed in pieces.
 _MAX_PENDING_BYTES = 65_536
@@ -65,7 +65,8 @@ class ContentDecoder:
         if self._dot_stuffed:
             if self._at_line_start and block.startswith(b"."):
                 block = block[1:]
-            block = block.replace(b"\r\n.", b"\r\n")
+            if find_leading_dot(block) >= 0:
+                block = block.replace(b"\r\n.", b"\r\n")
         self._at_line_start = block.endswith(b"\n")
         prefix = b"" if self._is_first_block else _BODY_PREFIX
         self._is_first_block = False

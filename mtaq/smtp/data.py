@@ -24,10 +24,13 @@ MAX_HEADER_LINE_BYTES: Final = 102_400
 _CR: Final = 13
 _LF: Final = 10
 _NUL: Final = 0
+_DOT: Final = 46
 _END_OF_DATA: Final = b"\r\n.\r\n"
 _FINAL_DOT_BYTES: Final = 3
 #: Block size for scans that need a copy; each block is extended to the end of its line.
 _BLOCK_BYTES: Final = 64 * 1024
+#: Text near a dot probably has more dots, so this much of it is searched in one call.
+_DOT_WINDOW_BYTES: Final = 2048
 
 _BARE_LF_AND_DOT: Final = re.compile(rb"(?<!\r)\n\.")
 _CRS_AND_LF: Final = re.compile(rb"\r+\n")
@@ -86,13 +89,30 @@ def has_long_header_line(content: bytes) -> bool:
     return len(header) > MAX_HEADER_LINE_BYTES and max(map(len, header.split(b"\r\n"))) > MAX_HEADER_LINE_BYTES
 
 
+def find_leading_dot(content: bytes, start: int = 0) -> int:
+    """Return the offset of the first CRLF from *start* that is followed by a dot, or -1.
+
+    Base64 has no dots, and searching for a single byte skips it many times faster than searching for three.
+    """
+    while (dot := content.find(_DOT, start)) >= 0:
+        position = content.find(b"\r\n.", max(dot - 2, start), dot + _DOT_WINDOW_BYTES)
+        if position >= 0:
+            return position
+        start = dot + _DOT_WINDOW_BYTES - 2
+    return -1
+
+
+def _double_leading_dots(content: bytes) -> bytes:
+    return content if find_leading_dot(content) < 0 else content.replace(b"\r\n.", b"\r\n..")
+
+
 def stuff_dots(content: bytes) -> bytes:
     """Dot-stuff *content* for DATA and terminate it with CRLF.CRLF.
 
     Args:
         content: Must have CRLF line endings; see ``normalize_line_endings``.
     """
-    stuffed_content = content.replace(b"\r\n.", b"\r\n..")
+    stuffed_content = _double_leading_dots(content)
     first_dot = b"." if content.startswith(b".") else b""
     # Empty content is just the final dot, which is already at the start of a line (RFC 5321 §4.1.1.4).
     end_marker = b".\r\n" if not content or content.endswith(b"\r\n") else b"\r\n.\r\n"
@@ -107,10 +127,10 @@ class DotStuffer:
 
     def feed(self, block: bytes) -> bytes:
         """Dot-stuff the next block of content and return it."""
-        tail_bytes = len(self._tail)
-        window = self._tail + block
-        self._tail = window[-2:]
-        return window.replace(b"\r\n.", b"\r\n..")[tail_bytes:]
+        tail, self._tail = self._tail, (self._tail + block[-2:])[-2:]
+        if find_leading_dot(tail + block[:2]) < 0:
+            return _double_leading_dots(block)
+        return _double_leading_dots(tail + block)[len(tail) :]
 
     def finish(self) -> bytes:
         """Return the end-of-data marker."""
@@ -212,7 +232,7 @@ class DataContent(IncomingContent):
 
         The search starts at the first line that begins with a dot, which is usually the terminator itself.
         """
-        dot_position = data.find(b"\r\n.", start)
+        dot_position = find_leading_dot(data, start)
         if dot_position < 0:
             return -1
         end = data.find(_END_OF_DATA, dot_position)

@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 
 from mtaq.smtp.data import (
     DataContent,
+    DotStuffer,
+    find_leading_dot,
     has_bare_cr_or_lf,
     has_long_line,
     normalize_line_endings,
@@ -106,3 +108,25 @@ def test_lines_over_998_octets_are_detected(lengths: list[int], ended: bool) -> 
 def test_leading_dots_round_trip(content: bytes) -> None:
     expected = content if not content or content.endswith(b"\r\n") else content + b"\r\n"
     assert decode(stuff_dots(content), []) == (expected, b"")
+
+
+#: Like ``wild``, with runs that end around the edge of the window that ``find_leading_dot`` searches.
+sparse = st.lists(
+    st.sampled_from([b"\r", b"\n", b"\r\n", b".", b"\r\n.", *(b"a" * size for size in range(2040, 2050))]), max_size=12
+).map(b"".join)
+
+
+@given(sparse, st.integers(0, 3000))
+def test_leading_dot_search_matches_a_plain_search(content: bytes, start: int):
+    assert find_leading_dot(content, start) == content.find(b"\r\n.", start)
+
+
+def test_leading_dot_is_found_at_any_distance_from_an_earlier_dot():
+    for distance in range(4200):
+        assert find_leading_dot(b"." + b"a" * distance + b"\r\n.") == distance + 1
+
+
+@given(st.lists(wild, max_size=6))
+def test_streaming_dot_stuffer_matches_whole_content(blocks: list[bytes]):
+    stuffer = DotStuffer()
+    assert b"".join([*map(stuffer.feed, blocks), stuffer.finish()]) == stuff_dots(b"".join(blocks))
