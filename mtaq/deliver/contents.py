@@ -18,7 +18,7 @@ from mtaq.deliver.attempt_result import AttemptResult, HostFailure, result_from_
 from mtaq.deliver.delays.parking import Postponed
 from mtaq.mime.headers import body_start
 from mtaq.model.errors import BadMessage, ContentLost, StoreError, StoreUnavailable
-from mtaq.model.message import OutboxMessage
+from mtaq.model.message import OutboxMessage, StoredBody
 from mtaq.model.outcome import Outcome
 from mtaq.model.stored_key import StoredKey, get_origin_store_id, parse_key
 from mtaq.store.content import MessageStore
@@ -30,6 +30,8 @@ from mtaq.templating.render import list_attachment_keys, render_message_async
 MAX_LOST_ATTEMPTS = 3
 #: Maximum bytes of templates and attachments loaded into memory per message.
 MAX_LOADED_BYTES = 50_000_000
+#: How long the result of opening a body also applies to its other recipients.
+SHARE_BODY_S = 0.2
 
 
 def needs_store(message: OutboxMessage) -> bool:
@@ -48,7 +50,7 @@ class ContentLoader:
         self._options = options
         self._clock = clock
         self._offload_enabled = store is not None and options.storage_policy in ("out", "all")
-        self._pending_checks: dict[StoredKey, asyncio.Future[None]] = {}
+        self._shared_bodies: dict[StoredKey, asyncio.Future[StoredBody]] = {}
 
     async def load(self, message: OutboxMessage, fallback_id: str) -> OutboxMessage:
         """Prepare a message for sending when its content or template is in the message store.
@@ -77,8 +79,8 @@ class ContentLoader:
                         "mime-header: allowed only with content that mtaq stored itself; use the 'headers' property "
                         "instead"
                     )
-                await (self._check_once(self._store, key) if key.copies > 1 else self._store.check(key))
-                return replace(message, stored=self._store.body(key))
+                open_body = self._open_shared_body(self._store, key) if key.copies > 1 else self._store.open_body(key)
+                return replace(message, stored=await open_body)
             header, key = await self._store.read_header(key)
             if not header:
                 raise BadMessage(f"key: {key.name} in the message store is empty or has no header section")
@@ -101,13 +103,13 @@ class ContentLoader:
                 return replace(message, content=await message.stored.read(message.content), key=None, stored=None)
         return message
 
-    def _check_once(self, store: MessageStore, key: StoredKey) -> asyncio.Future[None]:
-        """Check that the content exists, sharing one read among the recipients that are waiting for it."""
-        check = self._pending_checks.get(key)
-        if check is None:
-            check = self._pending_checks[key] = asyncio.ensure_future(store.check(key))
-            check.add_done_callback(lambda _: self._pending_checks.pop(key))
-        return asyncio.shield(check)
+    def _open_shared_body(self, store: MessageStore, key: StoredKey) -> asyncio.Future[StoredBody]:
+        """Open a body once for all of its recipients that arrive together."""
+        body = self._shared_bodies.get(key)
+        if body is None:
+            body = self._shared_bodies[key] = asyncio.ensure_future(store.open_body(key))
+            body.add_done_callback(lambda _: body.get_loop().call_later(SHARE_BODY_S, self._shared_bodies.pop, key))
+        return asyncio.shield(body)
 
     async def _render_template(self, store: MessageStore, message: OutboxMessage, fallback_id: str) -> OutboxMessage:
         template, files = message.template, {}

@@ -1,7 +1,8 @@
 """Load a stored body just before it is sent, so that it is folded, converted and signed by the code for inline mail.
 
 This happens once per transaction, when the server's extensions are known, so recipients that wait for a connection
-hold no content. A small body is always loaded. A larger one is streamed, unless a scan shows that it has to be changed.
+hold no copy of their own. A small body is always loaded. A larger one is streamed, unless a scan shows that it
+has to be changed.
 """
 
 from __future__ import annotations

@@ -76,7 +76,7 @@ class BucketBackend:
             self._store.put(path, self._location)
         return self._location
 
-    def begin_upload(self, name: str) -> BucketUpload:
+    def begin_upload(self, name: str, *, is_new: bool = False) -> BucketUpload:
         """Start an upload."""
         with _translate_errors(name):
             return BucketUpload(

@@ -25,6 +25,9 @@ from mtaq.store.objects import StorageBackend, Upload
 P = ParamSpec("P")
 T = TypeVar("T")
 
+#: Up to this size, reading an object costs little more than checking that it exists.
+MAX_PRELOAD_BYTES = 256 << 10
+
 
 class MessageStore:
     """A message store.
@@ -85,9 +88,9 @@ class MessageStore:
 
     # Writing.
 
-    def open_writer(self, name: str | None = None) -> ContentWriter:
-        """Return a writer that streams content into the store. If *name* is given, that object is replaced."""
-        return ContentWriter(self, name or "")
+    def open_writer(self) -> ContentWriter:
+        """Return a writer that streams a new object into the store."""
+        return ContentWriter(self)
 
     async def put(
         self, content: bytes, *, header_bytes: int = 0, copies: int = 0, name: str | None = None
@@ -97,18 +100,17 @@ class MessageStore:
         Raises:
             StoreUnavailable: The write failed.
         """
-        writer = self.open_writer(name)
-        try:
-            await writer.write(content)
-            key = await writer.finish()
-        except BaseException:
-            await writer.abort()
-            raise
-        return key._replace(header_bytes=header_bytes, copies=copies)
 
-    def write(self, name: str, content: bytes) -> None:
-        """Write a whole object durably. Blocks."""
-        upload = self.backend.begin_upload(name)
+        def put() -> StoredKey:
+            object_name = name or new_object_name(self.read_id())
+            self.write(object_name, content, is_new=not name)
+            return StoredKey(object_name, copies, header_bytes, len(content), hashlib.sha256(content).hexdigest())
+
+        return await self.run(put)
+
+    def write(self, name: str, content: bytes, *, is_new: bool = False) -> None:
+        """Write a whole object durably; see ``StorageBackend.begin_upload``. Blocks."""
+        upload = self.backend.begin_upload(name, is_new=is_new)
         try:
             upload.write(content)
             upload.commit()
@@ -163,9 +165,31 @@ class MessageStore:
 
     async def stream(self, key: StoredKey) -> AsyncIterator[bytes]:
         """Like ``iter_blocks``, without blocking the event loop."""
-        blocks = self.iter_blocks(key)
+        blocks, size_bytes = self.iter_blocks(key), 0
         while (block := await self.run(next, blocks, None)) is not None:
             yield block
+            size_bytes += len(block)
+            if size_bytes == key.body_bytes:  # the last block is verified, so spare the thread another call
+                return
+
+    async def open_body(self, key: StoredKey) -> StoredBody:
+        """Like ``body``, but first make sure that the object exists. A small one is read and verified at once.
+
+        Raises:
+            ContentLost: It is missing, or small and corrupt.
+            StoreUnavailable: The store is unreachable.
+        """
+        assert key.size_bytes is not None
+        if key.size_bytes > MAX_PRELOAD_BYTES:
+            await self.check(key)
+            return self.body(key)
+        blocks = await self.run(list, self.iter_blocks(key))
+
+        async def stream() -> AsyncIterator[bytes]:
+            for block in blocks:
+                yield block
+
+        return StoredBody(key.body_bytes, blocks.__iter__, stream, key)
 
     async def check(self, key: StoredKey) -> None:
         """Check that the object exists.
@@ -210,10 +234,10 @@ class ContentWriter:
         size_bytes: Bytes written so far.
     """
 
-    def __init__(self, store: MessageStore, name: str) -> None:
+    def __init__(self, store: MessageStore) -> None:
         self.size_bytes = 0
         self._store = store
-        self._name = name
+        self._name = ""
         self._hasher = hashlib.sha256()
         self._upload: Upload | None = None
 
@@ -228,7 +252,7 @@ class ContentWriter:
 
     def _open(self) -> Upload:
         if self._upload is None:
-            self._name = self._name or new_object_name(self._store.read_id())
+            self._name = new_object_name(self._store.read_id())
             self._upload = self._store.backend.begin_upload(self._name)
         return self._upload
 

@@ -1,12 +1,14 @@
-"""Storage backend for a directory. Files are written under a temporary name, synced, and renamed.
+"""Storage backend for a directory.
 
-mtaq's objects are sharded into subdirectories; files written by scripts keep their own names.
+mtaq's objects are sharded into subdirectories; files written by scripts keep their own names. Reads and writes use as
+few system calls as possible, because the thread has to compete for the GIL after each one.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import io
 import os
 import secrets
 import time
@@ -54,38 +56,48 @@ class DirectoryBackend:
         """Store objects under a directory. *depth* is the number of subdirectory levels used for sharding."""
         self._directory = directory
         self._depth = depth
+        self._marker_path = os.path.join(directory, MARKER_NAME)
+        self._cached_identity: tuple[tuple[int, ...], bytes] = ((), b"")
 
     def identity(self) -> bytes:
         """Return the store's identity: the content of its marker file.
 
         Earlier releases left that file empty, in which case its modification time is used.
         """
-        marker = Path(self._directory, MARKER_NAME)
         try:
-            file_stat = marker.stat()
-            return marker.read_bytes() if file_stat.st_size else b"%d" % file_stat.st_mtime_ns
+            file_stat = os.stat(self._marker_path)
+            version = (file_stat.st_dev, file_stat.st_ino, file_stat.st_ctime_ns, file_stat.st_size)
+            if version != self._cached_identity[0]:
+                identity = Path(self._marker_path).read_bytes() if file_stat.st_size else b"%d" % file_stat.st_mtime_ns
+                self._cached_identity = version, identity
+            return self._cached_identity[1]
         except FileNotFoundError as error:
             raise self._make_missing_file_error(MARKER_NAME) from error
         except OSError as error:
             raise _to_store_error(error) from error
 
-    def begin_upload(self, name: str) -> FileUpload:
+    def begin_upload(self, name: str, *, is_new: bool = False) -> FileUpload:
         """Start writing a file."""
         path = self._get_path(name)
         if not self._has_marker():
             raise self._make_missing_file_error(name)
         try:
-            self._make_directories(path.parent)
-            return FileUpload(path)
+            try:
+                return FileUpload(path, is_new=is_new)
+            except FileNotFoundError:
+                self._make_directories(Path(path).parent)
+                return FileUpload(path, is_new=is_new)
         except OSError as error:
             raise _to_store_error(error) from error
 
     def read(self, name: str, start: int, size_bytes: int) -> bytes:
         """Read a byte range of a file."""
         try:
-            with self._locate(name).open("rb", buffering=0) as file:
-                file.seek(start)
-                return file.read(size_bytes)
+            descriptor = self._open(name)
+            try:
+                return os.pread(descriptor, size_bytes, start)
+            finally:
+                os.close(descriptor)
         except (FileNotFoundError, IsADirectoryError, NotADirectoryError) as error:
             raise self._make_missing_file_error(name) from error
         except OSError as error:
@@ -94,7 +106,11 @@ class DirectoryBackend:
     def size(self, name: str) -> int:
         """Return the size of a file."""
         try:
-            return self._locate(name).stat().st_size
+            descriptor = self._open(name)
+            try:
+                return os.fstat(descriptor).st_size
+            finally:
+                os.close(descriptor)
         except (FileNotFoundError, NotADirectoryError) as error:
             raise self._make_missing_file_error(name) from error
         except OSError as error:
@@ -104,7 +120,7 @@ class DirectoryBackend:
         """Delete files, ignoring missing ones."""
         try:
             for name in names:
-                self._get_path(name).unlink(missing_ok=True)
+                Path(self._get_path(name)).unlink(missing_ok=True)
         except OSError as error:
             raise _to_store_error(error) from error
 
@@ -135,18 +151,20 @@ class DirectoryBackend:
 
         The name alone is not enough, because a script may also name a file with 32 hex digits.
         """
-        if not is_managed_name(name) or self._get_path(name).parent != Path(directory):
+        if not is_managed_name(name) or Path(self._get_path(name)).parent != Path(directory):
             return False
         return self._depth > 0 or "~" in name or get_origin_store_id(name) is not None
 
-    def _locate(self, name: str) -> Path:
-        """Return an object's file path: in a shard subdirectory, or under its own name if a script wrote it."""
-        path = self._get_path(name)
-        return path if path.exists() else Path(self._directory, name)
+    def _open(self, name: str) -> int:
+        """Open an object's file: in a shard subdirectory, or under its own name if a script wrote it."""
+        try:
+            return os.open(self._get_path(name), os.O_RDONLY)
+        except (FileNotFoundError, NotADirectoryError):
+            return os.open(os.path.join(self._directory, name), os.O_RDONLY)
 
-    def _get_path(self, name: str) -> Path:
+    def _get_path(self, name: str) -> str:
         shards = [name[2 * level : 2 * level + 2] for level in range(self._depth)] if is_managed_name(name) else []
-        return Path(self._directory, *shards, name)
+        return os.path.join(self._directory, *shards, name)
 
     def _make_directories(self, directory: Path) -> None:
         """Create a directory and any missing parents, and sync them to disk."""
@@ -157,7 +175,7 @@ class DirectoryBackend:
         _fsync_directory(directory.parent)
 
     def _has_marker(self) -> bool:
-        return os.path.exists(os.path.join(self._directory, MARKER_NAME))
+        return os.path.exists(self._marker_path)
 
     def _make_missing_file_error(self, name: str) -> ContentLost | StoreUnavailable:
         """Return the error for a missing file, distinguishing an unmounted store from lost content."""
@@ -170,12 +188,17 @@ class DirectoryBackend:
 
 
 class FileUpload:
-    """An ``Upload`` to a temporary file."""
+    """An ``Upload`` to a file.
 
-    def __init__(self, path: Path) -> None:
-        self._get_path = path
-        self._temp_path = path.with_name(f".{path.name}~{secrets.token_hex(4)}")  # unique per writer
-        self._file = self._temp_path.open("wb", buffering=0)
+    A file that may already have readers is written under a temporary name and renamed. A new one is written in place,
+    which saves the file system a second commit; if a crash leaves it incomplete, no message refers to it.
+    """
+
+    def __init__(self, path: str, *, is_new: bool) -> None:
+        self._directory, name = os.path.split(path)
+        self._final_path = path
+        self._path = path if is_new else os.path.join(self._directory, f".{name}~{secrets.token_hex(4)}")
+        self._file = io.FileIO(self._path, "x")
 
     def write(self, data: bytes) -> None:
         """Append *data*."""
@@ -187,24 +210,25 @@ class FileUpload:
             raise _to_store_error(error) from error
 
     def commit(self) -> None:
-        """Sync the file and rename it into place."""
+        """Sync the file and its directory entry."""
         try:
             os.fsync(self._file.fileno())
             self._file.close()
-            self._temp_path.rename(self._get_path)
-            _fsync_directory(self._get_path.parent)
+            if self._path != self._final_path:
+                os.rename(self._path, self._final_path)
+            _fsync_directory(self._directory)
         except OSError as error:
             raise _to_store_error(error) from error
 
     def abort(self) -> None:
-        """Delete the temporary file, ignoring errors."""
+        """Delete the unfinished file, ignoring errors."""
         with contextlib.suppress(OSError):
             self._file.close()
         with contextlib.suppress(OSError):
-            self._temp_path.unlink()
+            os.unlink(self._path)
 
 
-def _fsync_directory(directory: Path) -> None:
+def _fsync_directory(directory: str | Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

@@ -25,7 +25,7 @@ class StoredObject(NamedTuple):
 
 
 class Upload(Protocol):
-    """An upload in progress, invisible to readers until ``commit``."""
+    """An upload in progress."""
 
     def write(self, data: bytes) -> None:
         """Append *data*."""
@@ -49,8 +49,12 @@ class StorageBackend(Protocol):
     def identity(self) -> bytes:
         """Return a value that is unique to this store, whichever path or URL it is reached by."""
 
-    def begin_upload(self, name: str) -> Upload:
-        """Start writing an object, replacing any with the same name."""
+    def begin_upload(self, name: str, *, is_new: bool = False) -> Upload:
+        """Start writing an object, replacing any with the same name.
+
+        Args:
+            is_new: Whether nobody else knows the name, so that the object may be visible before it is complete.
+        """
 
     def read(self, name: str, start: int, size_bytes: int) -> bytes:
         """Read up to *size_bytes* from offset *start*.
