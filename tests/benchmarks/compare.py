@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
+from pathlib import Path
 from statistics import median
 
 from tests.benchmarks import plan
@@ -41,38 +42,38 @@ class Row:
 
 
 _SERVERS = {
-    "intake": ("postfix", "haraka", "mtaq"),
-    "relay": ("postfix", "mtaq"),
-    "signing": ("postfix-opendkim", "mtaq-dkim"),
+    "intake": ("postfix", "haraka", "baseline", "mtaq"),
+    "relay": ("postfix", "baseline", "mtaq"),
     "cluster": ("mtaq", "mtaq-postgresql"),
 }
+_SCRIPT = plan.Variant(script=True)
 
 #: The rows, by the names that ``--rows`` selects.
 ROWS = {
     "intake": Row("intake", "intake"),
-    "intake-new": Row("intake", "intake", reuse=False),
-    "intake-large": Row("intake", "intake", 100, reuse=False),
-    "relay": Row("relay", "relay"),
-    "relay-new": Row("relay", "relay", reuse=False),
-    "relay-large": Row("relay", "relay", 100),
-    "latency": Row("relay", "one message alone"),
-    "script": Row("relay", "README script", variant=plan.Variant(script=True)),
-    "embedded": Row("relay", "relay, embedded queue", variant=plan.Variant(embedded=True)),
-    "script-embedded": Row("relay", "README script, embedded queue", variant=plan.Variant(script=True, embedded=True)),
-    "starttls": Row("relay", "relay, STARTTLS on both sides", variant=plan.Variant(starttls=True)),
-    "script-starttls": Row(
-        "relay", "README script, STARTTLS on both sides", variant=plan.Variant(script=True, starttls=True)
-    ),
-    "recipients": Row(
-        "relay", "relay, 20 recipients, message store", 100, True, plan.Variant(store=True, recipients=20)
-    ),
-    "signing": Row("signing", "signing"),
+    "relay": Row("relay", "relay without a script"),
+    "script": Row("relay", "relay", variant=_SCRIPT),
+    "script-new": Row("relay", "relay", reuse=False, variant=_SCRIPT),
+    "script-100k": Row("relay", "relay", 100, variant=_SCRIPT),
+    "script-2m": Row("relay", "relay", 2048, variant=_SCRIPT),
+    "latency": Row("relay", "one message alone", variant=_SCRIPT),
+    "recipients-5": Row("relay", "5 recipients", 30, variant=plan.Variant(script=True, recipients=5)),
+    "recipients-20": Row("relay", "20 recipients", 100, variant=plan.Variant(script=True, recipients=20)),
+    "production": Row("relay", "STARTTLS and DKIM", variant=plan.Variant(script=True, production=True)),
+    "embedded": Row("relay", "embedded queue", variant=plan.Variant(script=True, embedded=True)),
     "cluster": Row("cluster", "relay with PostgreSQL"),
 }
 
 
 def compared(
-    names: Collection[str], *, sessions: int, rounds: int, messages: int | None, say: Callable[[str], None]
+    names: Collection[str],
+    *,
+    sessions: int,
+    rounds: int,
+    messages: int | None,
+    load_s: float,
+    baseline: Path | None,
+    say: Callable[[str], None],
 ) -> Iterator[tuple[str, Measurement]]:
     """Measure the rows called *names*, *say* each line of the table, and yield each measurement with its row's name.
 
@@ -82,14 +83,14 @@ def compared(
     """
     rows = [(name, row) for name, row in ROWS.items() if name in names]
     for (what, variant), group in groupby(rows, lambda item: (item[1].what, item[1].variant)):
-        with plan.running(what, _SERVERS[what], sessions=sessions, variant=variant) as running:
+        with plan.running(what, _SERVERS[what], sessions=sessions, variant=variant, baseline=baseline) as running:
             for name, row in group:
                 if name == "latency":
                     for line in _alone(running.servers, messages=min(messages or _ALONE, _ALONE)):
                         say(line)
                     continue
-                case = Case(row.size_kb * 1024, row.reuse, sessions, None, variant.recipients, variant.starttls)
-                done = list(plan.in_turn(running.servers, case, rounds=rounds, messages=messages))
+                case = Case(row.size_kb * 1024, row.reuse, sessions, None, variant.recipients, variant.production)
+                done = list(plan.in_turn(running.servers, case, rounds=rounds, messages=messages, load_s=load_s))
                 for line in _rows(row.title, done, case):
                     say(line)
                 if what == "cluster":
@@ -140,15 +141,13 @@ def _cost_of_sharing(sqlite: Sequence[Measurement], postgresql: Sequence[Measure
 
 def _alone(servers: Sequence[Server], *, messages: int) -> Iterator[str]:
     """How long one message takes on an idle relay, from EHLO to the sink's count."""
-    if len(servers) < 2:
-        return
-    peer, own = servers
-    taken: dict[str, list[float]] = {server.name: [] for server in servers}
+    durations_s: dict[str, list[float]] = {server.name: [] for server in servers}
     for _ in range(messages):
         for server in servers:
-            taken[server.name].append(_one_message_s(server))
-    times = [median(taken[server.name]) * 1000 for server in (peer, own)]
-    yield f"| one message alone | {peer.name} | {times[0]:.1f} ms | {times[1]:.1f} ms | {times[1] / times[0]:.2f} | | |"
+            durations_s[server.name].append(_one_message_s(server))
+    *peers, (_, own_ms) = [(name, median(values) * 1000) for name, values in durations_s.items()]
+    for name, peer_ms in peers:
+        yield f"| one message alone | {name} | {peer_ms:.1f} ms | {own_ms:.1f} ms | {own_ms / peer_ms:.2f} | | |"
 
 
 def _one_message_s(server: Server) -> float:

@@ -160,7 +160,7 @@ class SmtpSink:
 class RecipientSink(SmtpSink):
     """``recipient_sink``, for what smtp-sink cannot do. A message has arrived once all its *recipients* have.
 
-    With *certificate*, a PEM file that includes the key, it accepts mail only after STARTTLS.
+    With *certificate*, a PEM file that includes the key, it accepts only signed mail, after STARTTLS.
     """
 
     def __init__(self, directory: Path, *, recipients: int, certificate: Path | None) -> None:

@@ -18,16 +18,16 @@ from tests.benchmarks.load import Case, send
 from tests.benchmarks.measure import Measurement, Server, measure
 from tests.benchmarks.peers import RecipientSink, SmtpSink
 from tests.benchmarks.postfix import PostfixDiscard, PostfixHold, PostfixRelay, can_run_postfix
-from tests.benchmarks.relay import MtaqIntake, MtaqRelay, MtaqScript, MtaqShared
-from tests.benchmarks.signing import MtaqSigning, PostfixSigning
+from tests.benchmarks.relay import Mtaq, MtaqIntake, MtaqRelay, MtaqScript, MtaqShared
+from tests.benchmarks.signing import PostfixSigning, generate_signing_key
 from tests.support.dns_thread import running_dns
 from tests.support.postgresql import running_server
 from tests.support.rabbitmq import RabbitNode, running_node
 
 #: The servers, in the order in which they are loaded; one that has nothing to do with a benchmark is left out of it.
 SERVERS = {
-    "intake": ("smtp-sink", "postfix-hold", "postfix", "haraka", "bare", "mtaq"),
-    "relay": ("smtp-sink", "postfix", "mtaq"),
+    "intake": ("smtp-sink", "postfix-hold", "postfix", "haraka", "bare", "baseline", "mtaq"),
+    "relay": ("smtp-sink", "postfix", "baseline", "mtaq"),
     "signing": ("postfix-opendkim", "mtaq-dkim"),
     "checks": ("mtaq", "mtaq-checks"),
     "cluster": ("mtaq", "mtaq-postgresql"),
@@ -60,17 +60,15 @@ class Variant:
     """How a relay benchmark differs from the plain one.
 
     Attributes:
-        script: mtaq passes all mail through the README's script.
+        script: mtaq passes all mail through the README's script, and has a results queue and a message store.
         embedded: mtaq uses the embedded queue.
-        starttls: Both relays use STARTTLS on both sides.
-        store: mtaq keeps the content in a message store.
+        production: Both relays use STARTTLS on both sides, and sign with DKIM.
         recipients: Per message.
     """
 
     script: bool = False
     embedded: bool = False
-    starttls: bool = False
-    store: bool = False
+    production: bool = False
     recipients: int = 1
 
 
@@ -78,17 +76,19 @@ PLAIN = Variant()
 
 
 @contextlib.contextmanager
-def running(what: str, names: Sequence[str], *, sessions: int, variant: Variant = PLAIN) -> Iterator[Running]:
+def running(
+    what: str, names: Sequence[str], *, sessions: int, variant: Variant = PLAIN, baseline: Path | None = None
+) -> Iterator[Running]:
     """Start those of the servers of a benchmark that *names* says; afterwards nothing of them is left."""
-    names = [name for name in SERVERS[what] if name in names]
+    names = [name for name in SERVERS[what] if name in names and (baseline or name != "baseline")]
     with contextlib.ExitStack() as stack:
         directory = Path(
             stack.enter_context(tempfile.TemporaryDirectory(prefix="mtaq-bench-", ignore_cleanup_errors=True))
         )
         directory.chmod(0o711)  # Postfix's user goes through it
-        certificate = _create_certificate(directory) if variant.starttls else None
+        certificate = _create_certificate(directory) if variant.production else None
         sink: SmtpSink
-        if variant.starttls or variant.recipients > 1:
+        if variant.production or variant.recipients > 1:
             sink = RecipientSink(directory, recipients=variant.recipients, certificate=certificate)
         else:
             sink = SmtpSink(directory, sessions=sessions)
@@ -101,12 +101,23 @@ def running(what: str, names: Sequence[str], *, sessions: int, variant: Variant 
         elif peers:
             servers += [_postfix(stack, what, name, directory, sessions, sink, certificate) for name in peers]
         node = None
-        if what == "relay" and "mtaq" in names:
-            node = None if variant.embedded else stack.enter_context(running_node(directory / "rabbitmq"))
-            servers.append(_mtaq_relay(stack, directory, node, sink, variant, certificate))
-        elif with_node := [name for name in names if name.startswith(("haraka", "bare", "mtaq"))]:
-            node = stack.enter_context(running_node(directory / "rabbitmq"))
-            servers += [_beside(node, stack, what, name, directory, sink) for name in with_node]
+        for name in names:
+            if name == "smtp-sink" or name in peers:
+                continue
+            if node is None and not variant.embedded:
+                node = stack.enter_context(running_node(directory / "rabbitmq"))
+            own_directory = directory / name
+            own_directory.mkdir()
+            vhost = node if node is None or name == names[-1] else stack.enter_context(node.temporary_vhost())
+            checkout = baseline if name == "baseline" else None
+            if what == "relay":
+                server = _create_relay(own_directory, vhost, sink, variant, certificate, checkout)
+            else:
+                assert vhost is not None
+                server = _create_server(stack, what, name, own_directory, vhost, sink, checkout)
+            stack.callback(server.stop)
+            server.start()
+            servers.append(server)
         if what == "signing":
             for server in servers:
                 sink.expect(b"DKIM-Signature:", partial(send, server.port, Case(1024, False, 1), 1))
@@ -123,10 +134,10 @@ def _postfix(
     certificate: Path | None,
 ) -> Server:
     peer: PostfixHold | PostfixDiscard | PostfixRelay
-    if what == "signing":
-        peer = PostfixSigning(directory, sessions=sessions, sink=sink)
+    if what == "signing" or certificate is not None:
+        peer = PostfixSigning(directory, sessions=sessions, sink=sink, certificate=certificate)
     elif what == "relay":
-        peer = PostfixRelay(directory, sessions=sessions, sink=sink, certificate=certificate)
+        peer = PostfixRelay(directory, sessions=sessions, sink=sink)
     elif name == PostfixHold.name:
         peer = PostfixHold(directory, sessions=sessions)
     else:
@@ -144,57 +155,53 @@ def _create_certificate(directory: Path) -> Path:
     return path
 
 
-def _mtaq_relay(
-    stack: contextlib.ExitStack,
+def _create_relay(
     directory: Path,
     node: RabbitNode | None,
     sink: SmtpSink,
     variant: Variant,
     certificate: Path | None,
-) -> Server:
-    options: dict[str, object] = {}
-    if certificate is not None:
-        options |= {"smtp_certificate": certificate, "smtp_key": certificate}
-    if variant.store:
-        options |= {"storage_address": f"dir://{directory / 'store'}", "storage_threshold": "10KB"}
-    server = (MtaqScript if variant.script else MtaqRelay)(directory, node, sink=sink, **options)
-    stack.callback(server.stop)
-    server.start()
-    return server
+    baseline: Path | None,
+) -> Mtaq:
+    options = {} if certificate is None else {"smtp_certificate": certificate, "smtp_key": certificate}
+    relay = (MtaqScript if variant.script else MtaqRelay)(directory, node, sink=sink, baseline=baseline, **options)
+    if variant.production:
+        generate_signing_key(relay)
+    return relay
 
 
-def _beside(
-    node: RabbitNode, stack: contextlib.ExitStack, what: str, name: str, directory: Path, sink: SmtpSink
-) -> Server:
-    """Start what writes to *node*."""
-    server: HarakaIntake | BareIntake | MtaqIntake | MtaqRelay
+def _create_server(
+    stack: contextlib.ExitStack,
+    what: str,
+    name: str,
+    directory: Path,
+    node: RabbitNode,
+    sink: SmtpSink,
+    baseline: Path | None,
+) -> HarakaIntake | BareIntake | Mtaq:
+    """Create a server of any benchmark other than ``relay``."""
     if name == "mtaq-checks":
         dns = stack.enter_context(running_dns(zones()))
-        own = directory / "checks"
-        own.mkdir()
-        server = MtaqChecks(own, node, nameserver=f"127.0.0.1:{dns.port}")
-    elif name == "mtaq-dkim":
-        server = MtaqSigning(directory, node, sink=sink)
-    elif name == MtaqShared.name:
-        own = directory / "shared"
-        own.mkdir()
-        server = MtaqShared(own, node, sink=sink, database=stack.enter_context(running_server(durable=True)))
-    elif what == "cluster":
-        server = MtaqRelay(directory, node, sink=sink)
-    elif name == "haraka":
-        server = HarakaIntake(directory, node)
-    elif name == "bare":
-        server = BareIntake(directory, node)
-    elif what == "checks":
-        server = MtaqIntake(directory, node, smtp_threads=1)
-    else:
-        server = MtaqIntake(directory, node)
-    stack.callback(server.stop)
-    server.start()
-    return server
+        return MtaqChecks(directory, node, nameserver=f"127.0.0.1:{dns.port}")
+    if name == "mtaq-dkim":
+        relay = MtaqRelay(directory, node, sink=sink)
+        relay.name = name
+        generate_signing_key(relay)
+        return relay
+    if name == MtaqShared.name:
+        return MtaqShared(directory, node, sink=sink, database=stack.enter_context(running_server(durable=True)))
+    if what == "cluster":
+        return MtaqScript(directory, node, sink=sink)
+    if name in ("haraka", "bare"):
+        return (HarakaIntake if name == "haraka" else BareIntake)(directory, node)
+    if what == "checks":
+        return MtaqIntake(directory, node, smtp_threads=1)
+    return MtaqIntake(directory, node, baseline=baseline)
 
 
-def in_turn(servers: Sequence[Server], case: Case, *, rounds: int, messages: int | None) -> Iterator[Measurement]:
+def in_turn(
+    servers: Sequence[Server], case: Case, *, rounds: int, messages: int | None, load_s: float = LOAD_S
+) -> Iterator[Measurement]:
     """
     Load each server, then each again, *rounds* times.
 
@@ -202,12 +209,13 @@ def in_turn(servers: Sequence[Server], case: Case, *, rounds: int, messages: int
         servers: All running.
         case: What is sent.
         rounds: At least 1.
-        messages: In each load; ``None`` for as many as the server takes in ``LOAD_S`` seconds.
+        messages: In each load; ``None`` for as many as the server takes in *load_s* seconds.
+        load_s: The approximate duration of a load.
 
     Raises:
         LoadFailed: A message was not answered 250.
     """
-    counts = [messages or _messages_for(server, case) for server in servers]
+    counts = [messages or _messages_for(server, case, load_s) for server in servers]
     if messages and rounds > 1:  # no trial has warmed them up, and Haraka's JIT compiler needs it
         for server in servers:
             measure(server, case, min(messages, _WARM_UP_MESSAGES))
@@ -216,7 +224,7 @@ def in_turn(servers: Sequence[Server], case: Case, *, rounds: int, messages: int
             yield measure(server, case, count)
 
 
-def _messages_for(server: Server, case: Case) -> int:
+def _messages_for(server: Server, case: Case, load_s: float) -> int:
     rate = measure(server, case, _FIRST_MESSAGES).per_s
     rate = measure(server, case, max(_FIRST_MESSAGES, int(rate * _TRIAL_S))).per_s
-    return max(_FIRST_MESSAGES, int(rate * LOAD_S))
+    return max(_FIRST_MESSAGES, int(rate * load_s))

@@ -1,6 +1,7 @@
 """A sink that counts recipients and can require STARTTLS: ``recipient_sink.py PORT RECIPIENTS [CERTIFICATE]``.
 
 It prints smtp-sink's counter, in which a message is *RECIPIENTS* recipients, in however many transactions they came.
+With a certificate, it rejects mail that has no DKIM signature.
 """
 
 from __future__ import annotations
@@ -50,11 +51,15 @@ class _Sink:
 
     def _receive(self, connection: socket.socket, recipients: int) -> bytes:
         """Read and count a message; return the commands that were pipelined after it."""
-        tail = b"\r\n"
+        tail, is_acceptable = b"\r\n", self._tls is None
         while (end := tail.find(b"\r\n.\r\n")) < 0:
             if not (data := connection.recv(262144)):
                 raise ConnectionError
             tail = tail[-4:] + data
+            is_acceptable = is_acceptable or b"DKIM-Signature:" in tail
+        if not is_acceptable:
+            connection.sendall(b"550 5.7.20 No DKIM signature\r\n")
+            return tail[end + 5 :]
         with self._lock:
             self._recipients += recipients
             os.write(1, b"mesg=%d\r" % (self._recipients // self._recipients_per_message))

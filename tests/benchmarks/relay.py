@@ -29,7 +29,10 @@ class Mtaq:
 
     name = "mtaq"
 
-    def __init__(self, directory: Path, node: RabbitNode | None, *, command: str, **options: object) -> None:
+    def __init__(
+        self, directory: Path, node: RabbitNode | None, *, command: str, baseline: Path | None = None, **options: object
+    ) -> None:
+        """With *baseline*, run the compiled build of that checkout instead of this one."""
         self._node = node
         self._address = f"embedded://{directory / 'queue'}" if node is None else node.address
         self._relay = Relay(
@@ -37,6 +40,9 @@ class Mtaq:
         )
         if "smtp_threads" not in options:
             del self._relay.options["smtp-threads"]  # it has as many processes as it chooses itself
+        if baseline is not None:
+            self.name = "baseline"
+            self._relay.environment["PYTHONPATH"] = str(baseline / ".venv" / "compiled")
         self.port = self._relay.port
 
     def start(self) -> None:
@@ -52,7 +58,7 @@ class Mtaq:
         """Run a verb with its configuration."""
         self._relay.write_configuration()
         command = [*self._relay.python, "-m", "mtaq", *arguments, "--config", str(self._relay.configuration)]
-        subprocess.run(command, check=True, capture_output=True, cwd=ROOT)
+        subprocess.run(command, check=True, capture_output=True, cwd=ROOT, env=os.environ | self._relay.environment)
 
     def groups(self) -> Groups:
         """Its workers by what they do, its supervisor, and the node."""
@@ -127,29 +133,26 @@ class MtaqRelay(Mtaq):
         return self._sink.collect()
 
 
-class MtaqShared(MtaqRelay):
-    """A relay that shares its state through PostgreSQL. Its queues are separate from those of a plain relay."""
-
-    name = "mtaq-postgresql"
-
-    def __init__(self, directory: Path, node: RabbitNode, *, sink: SmtpSink, database: PostgresServer) -> None:
-        super().__init__(
-            directory, node, sink=sink, database_address=database.create_database(), rabbitmq_inbox="shared",
-            rabbitmq_outbox="shared", rabbitmq_dead="shared-dead", cluster_exchange="shared-cluster",
-        )  # fmt: skip
-        self._database = database
-
-    def groups(self) -> Groups:
-        """The relay's processes and all of PostgreSQL's."""
-        pid = int((self._database.directory / "data" / "postmaster.pid").read_text().split()[0])
-        return {**super().groups(), "postgresql": Group((pid,), tree=True)}
-
-
 class MtaqScript(MtaqRelay):
-    """A relay with the README's consumer script between its inbox and its outbox."""
+    """A relay as ``docker/mtaq.conf`` sets it up: a consumer script, a results queue and a message store.
 
-    def __init__(self, directory: Path, node: RabbitNode | None, *, sink: SmtpSink, **options: object) -> None:
-        super().__init__(directory, node, sink=sink, rabbitmq_inbox="inbox", rabbitmq_outbox="outbox", **options)
+    The script is the README's. Nothing consumes the results.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        node: RabbitNode | None,
+        *,
+        sink: SmtpSink,
+        baseline: Path | None = None,
+        **options: object,
+    ) -> None:
+        supplied = (baseline or ROOT).joinpath("docker", "mtaq.conf").read_text("utf-8")
+        options |= dict(re.findall(r"^(storage-[a-z-]*threshold): (.*)", supplied, re.M))
+        options |= {f"rabbitmq_{role}": role for role in ("inbox", "outbox", "results")}
+        store = f"dir://{directory / 'store'}"
+        super().__init__(directory, node, sink=sink, baseline=baseline, storage_address=store, **options)
         self._script: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
@@ -157,7 +160,7 @@ class MtaqScript(MtaqRelay):
         super().start()
         [source] = re.findall(r"^```python\n(.*?)^```$", (ROOT / "README.md").read_text("utf-8"), re.M | re.S)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
-        environment["MTAQ_RABBITMQ_ADDRESS"] = self._address
+        environment |= {**self._relay.environment, "MTAQ_RABBITMQ_ADDRESS": self._address}
         self._script = subprocess.Popen(
             [sys.executable, "-c", source], cwd=ROOT, env=environment, start_new_session=True
         )
@@ -172,3 +175,24 @@ class MtaqScript(MtaqRelay):
         """The relay's processes and the script."""
         assert self._script is not None
         return {**super().groups(), "script": Group((self._script.pid,))}
+
+    def collect(self) -> int:
+        """Discard the results, and return how many messages reached the sink."""
+        if self._node is not None:
+            messages_purged(self._node, "results")
+        return super().collect()
+
+
+class MtaqShared(MtaqScript):
+    """A relay that shares its state through PostgreSQL."""
+
+    name = "mtaq-postgresql"
+
+    def __init__(self, directory: Path, node: RabbitNode, *, sink: SmtpSink, database: PostgresServer) -> None:
+        super().__init__(directory, node, sink=sink, database_address=database.create_database())
+        self._database = database
+
+    def groups(self) -> Groups:
+        """The relay's processes and all of PostgreSQL's."""
+        pid = int((self._database.directory / "data" / "postmaster.pid").read_text().split()[0])
+        return {**super().groups(), "postgresql": Group((pid,), tree=True)}

@@ -9,11 +9,10 @@ from tests.benchmarks.checks import DOMAIN
 from tests.benchmarks.peers import SmtpSink, end, wait_listening
 from tests.benchmarks.postfix import PostfixRelay
 from tests.benchmarks.processes import Group, Groups
-from tests.benchmarks.relay import MtaqRelay
+from tests.benchmarks.relay import Mtaq
 from tests.support.dkim_signer import private_pem, rsa_key
 from tests.support.opendkim import OPENDKIM
 from tests.support.ports import free_port
-from tests.support.rabbitmq import RabbitNode
 
 _SELECTOR = "s1"
 
@@ -37,10 +36,10 @@ class PostfixSigning(PostfixRelay):
 
     name = "postfix-opendkim"
 
-    def __init__(self, directory: Path, *, sessions: int, sink: SmtpSink) -> None:
+    def __init__(self, directory: Path, *, sessions: int, sink: SmtpSink, certificate: Path | None = None) -> None:
         self._milter_port = free_port()
         milter = f"smtpd_milters = inet:127.0.0.1:{self._milter_port}\nmilter_default_action = tempfail\n"
-        super().__init__(directory, sessions=sessions, sink=sink, settings=milter)
+        super().__init__(directory, sessions=sessions, sink=sink, settings=milter, certificate=certificate)
         self._milter: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
@@ -69,17 +68,6 @@ class PostfixSigning(PostfixRelay):
         return {**super().groups(), "opendkim": Group((self._milter.pid,), tree=True)}
 
 
-class MtaqSigning(MtaqRelay):
-    """mtaq with a key for the load's sender."""
-
-    name = "mtaq-dkim"
-
-    def __init__(self, directory: Path, node: RabbitNode, *, sink: SmtpSink) -> None:
-        own = directory / self.name
-        own.mkdir()
-        super().__init__(own, node, sink=sink)
-
-    def start(self) -> None:
-        """Make the key, and start."""
-        self.run("dkim", "generate", DOMAIN, _SELECTOR)
-        super().start()
+def generate_signing_key(relay: Mtaq) -> None:
+    """Give *relay* a DKIM key for the load's sender."""
+    relay.run("dkim", "generate", DOMAIN, _SELECTOR)

@@ -132,7 +132,7 @@ def test_bench_compare_prints_ratio_for_each_competing_server(directory: Path) -
 
 @pytest.mark.skipif(not can_run_postfix(), reason="a private Postfix requires root")
 def test_bench_compare_rows_option_measures_only_selected_row(directory: Path) -> None:
-    process = start_bench(directory, "compare", "--quick", "--plain", "--rows", "script-embedded")
+    process = start_bench(directory, "compare", "--quick", "--plain", "--rows", "embedded")
     assert process.wait(280) == 0, (directory / "output").read_text()
     (path,) = (directory / "results").iterdir()
     runs = json.loads(path.read_text())["runs"]
