@@ -20,7 +20,7 @@ from mtaq.mime.received import build_missing_headers
 from mtaq.model.address import address_parts
 from mtaq.model.codec import encode_content, get_inline_content, is_stored, set_inline_content
 from mtaq.model.copies import add_envelope, fingerprint_content
-from mtaq.model.errors import BadMessage
+from mtaq.model.errors import BadMessage, BrokerUnavailable
 from mtaq.model.identity import recipient_id
 from mtaq.model.outbox import parse_outbox_properties
 from mtaq.model.queue_message import QueueMessage
@@ -133,9 +133,13 @@ class ApiSubmission:
     async def _store_large_contents(self) -> None:
         for index, (properties, positions) in enumerate(self._contents):
             size_bytes = len(orjson.dumps(properties))
-            if is_large(size_bytes, self._settings) or size_bytes * len(positions) > MAX_TOTAL_BYTES:
-                async with open_store_for_writing(self._settings) as store:
-                    properties = properties if store is None else await offload_content(properties, store)
+            total_bytes = size_bytes * len(positions)
+            must_store = is_large(size_bytes, self._settings) or total_bytes > MAX_TOTAL_BYTES
+            if must_store or total_bytes > self._settings.storage.inbound_total_threshold:
+                with contextlib.nullcontext() if must_store else contextlib.suppress(BrokerUnavailable):
+                    async with open_store_for_writing(self._settings) as store:
+                        if store is not None:
+                            properties = await offload_content(properties, store, copies=len(positions))
                 self._contents[index] = properties, positions
                 self._check_total_size(len(orjson.dumps(properties)) * len(positions))
 

@@ -29,7 +29,13 @@ LINKED_FILES = (
 )
 """Files in the virtual environment that are linked into /usr/local, where shells and ``man`` find them."""
 
-_LOCAL_PATHS = {"/var/lib/mtaq/queue": "/queue", "/var/lib/mtaq": "/data", "/var/log/mtaq": "", "/run/mtaq": "/run"}
+_LOCAL_PATHS = {
+    "/var/lib/mtaq/queue": "/queue",
+    "/var/lib/mtaq/store": "/store",
+    "/var/lib/mtaq": "/data",
+    "/var/log/mtaq": "",
+    "/run/mtaq": "/run",
+}
 """Maps system paths in the configuration template to subdirectories of a local installation."""
 
 _NEXT_STEPS = """

@@ -8,6 +8,7 @@ from pathlib import Path
 from mtaq.config.errors import ConfigProblems
 from mtaq.config.reader import PATH_VARIABLE, read_file
 from mtaq.model.secret_file import decode_secret
+from mtaq.store.objects import MARKER_NAME
 
 _BROKER_VARIABLE = "MTAQ_RABBITMQ_ADDRESS"
 _STORAGE_VARIABLE = "MTAQ_STORAGE_ADDRESS"
@@ -35,6 +36,12 @@ def storage_from_environment() -> str:
         OSError: The file that ``MTAQ_STORAGE_ADDRESS_FILE`` names cannot be read.
     """
     return _read_variable(_STORAGE_VARIABLE) or _read_config_key("storage-address")
+
+
+def find_store_beside(queue_directory: Path) -> str:
+    """Return the address of the store that ``mtaq init`` configures next to an embedded queue; empty if it has none."""
+    directory = queue_directory.parent / "store"
+    return str(directory) if os.path.exists(directory / MARKER_NAME) else ""
 
 
 def _read_config_key(key: str) -> str:

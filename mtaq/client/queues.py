@@ -21,7 +21,7 @@ from mtaq.broker.address import EmbeddedAddress, parse_addresses
 from mtaq.client.batches import BatchConsumption
 from mtaq.client.consumption import DEFAULT_RETRY_DELAYS_S, Consumption, MessageFactory
 from mtaq.client.encoding import encode_json, encode_new_message, new_copy_id, to_seconds
-from mtaq.client.environment import storage_from_environment
+from mtaq.client.environment import find_store_beside, storage_from_environment
 from mtaq.client.forwarding import Publication
 from mtaq.client.mail import build_outbox_messages
 from mtaq.client.message import Message
@@ -54,7 +54,8 @@ async def connect(
             ``embedded:///directory``, which requires running on the same host, as the user who owns the directory.
         timeout_s: Publish timeout.
         verify: Whether to verify the broker's certificate.
-        storage: The relay's ``storage-address``; ``None`` uses ``MTAQ_STORAGE_ADDRESS``, if set.
+        storage: The relay's ``storage-address``; ``None`` uses ``MTAQ_STORAGE_ADDRESS``, if set, or else reads from
+            the store that ``mtaq init`` puts beside an embedded queue.
 
     Raises:
         ConfigError: An address is invalid.
@@ -68,10 +69,13 @@ async def connect(
         name="mtaq.client",
     )
     store = _open_store(storage_from_environment() if storage is None else storage, timeout_s)
+    read_store = store
+    if store is None and storage is None and isinstance(options.addresses, EmbeddedAddress):
+        read_store = _open_store(find_store_beside(options.addresses.path), timeout_s)
     broker = open_broker(options)
     await broker.start()
     reporter = None if isinstance(options.addresses, EmbeddedAddress) else StatusReporter(options)
-    queues = Queues(broker, timeout_s=timeout_s, store=store, options=options, reporter=reporter)
+    queues = Queues(broker, timeout_s=timeout_s, store=store, read_store=read_store, options=options, reporter=reporter)
     try:
         try:
             yield queues
@@ -82,8 +86,8 @@ async def connect(
         await broker.close()
         if reporter is not None:
             await reporter.close()
-        if store is not None:
-            await store.close()
+        if read_store is not None:
+            await read_store.close()
 
 
 def _open_store(address: str, timeout_s: float) -> MessageStore | None:
@@ -114,6 +118,7 @@ class Queues:
         *,
         timeout_s: float,
         store: MessageStore | None = None,
+        read_store: MessageStore | None = None,
         options: BrokerOptions | None = None,
         reporter: StatusReporter | None = None,
     ) -> None:
@@ -121,6 +126,7 @@ class Queues:
         self._options = options
         self._broker = broker
         self._store = store
+        self._read_store = read_store or store
         self._timeout_s = timeout_s
         self._consumptions: list[Consumption] = []
         self._stopping = False
@@ -223,7 +229,7 @@ class Queues:
             retry_delays_s=retry_delays_s,
             message_factory=message_factory,
             forward=self._publish,
-            store=self._store,
+            store=self._read_store,
         )
         self._consumptions.append(consumption)
         if self._reporter is not None:
@@ -326,7 +332,7 @@ class Queues:
             random_bytes=os.urandom(RANDOM_BYTES),
         )
         if self._store is not None and len(encode_json(messages[0])) > OFFLOAD_THRESHOLD_BYTES:
-            offloaded_message = await offload_content(messages[0], self._store)  # once for all recipients
+            offloaded_message = await offload_content(messages[0], self._store, copies=len(messages))
             messages = [
                 offloaded_message | {name: queued_message[name] for name in ("recipient", "message-id")}
                 for queued_message in messages

@@ -20,7 +20,8 @@ _RABBITMQ_ONLY = (
     "rabbitmq-maxsize rabbitmq-heartbeat"
 )
 _STORE_KEYS = (
-    "storage-policy storage-threshold storage-ttl storage-queues storage-timeout storage-reschedule storage-threads"
+    "storage-policy storage-threshold storage-total-threshold storage-ttl storage-queues storage-timeout "
+    "storage-reschedule storage-threads"
 )
 
 

@@ -5,6 +5,7 @@ Credentials must be in the URL; cloud metadata services are never queried.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -184,6 +185,11 @@ class StorageOptions:
             "both. `none`: never (read-only).")
     storage_threshold: int = option(
         parse_byte_count, "1MB", doc="Messages larger than this are kept in the store.")
+    storage_total_threshold: int | None = option(
+        optional(parse_byte_count), "", example="128KB",
+        doc="A message received by SMTP, the spool or the API is also kept in the store if its size times its number "
+            "of recipients is larger than this. If the store is unavailable, such a message stays in the queues. If "
+            "empty, only `storage-threshold` applies.")
     storage_ttl: int = option(
         parse_whole_seconds, "604800", unit="seconds",
         doc="How long content is kept beyond `max-delivertime`. Content that a queued message refers to is kept "
@@ -198,3 +204,9 @@ class StorageOptions:
         parse_whole_seconds, "120", unit="seconds", doc="Retry delay for a message whose content could not be read.")
     storage_threads: int = option(
         integer(1, 1000), "8", doc="Maximum concurrent store reads and writes per process.")
+
+    @property
+    def inbound_total_threshold(self) -> float:
+        """The ``storage-total-threshold`` in effect; infinite if received mail is not stored."""
+        is_enabled = self.storage_address is not None and self.storage_policy in ("in", "all")
+        return self.storage_total_threshold if is_enabled and self.storage_total_threshold else math.inf

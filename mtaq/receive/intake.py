@@ -95,6 +95,7 @@ class IntakeOptions:
         server_id: Prefix of message IDs.
         broker_max_bytes: The broker's message size limit, if any.
         store_threshold: Content larger than this many bytes goes to the message store.
+        store_total_threshold: So does content whose copies together are larger than this, if the store is available.
         trace_share: The trace sampling rate, as a number of messages out of 256.
     """
 
@@ -105,6 +106,7 @@ class IntakeOptions:
     server_id: str
     broker_max_bytes: int | None
     store_threshold: float = math.inf
+    store_total_threshold: float = math.inf
     trace_share: int = 0
 
 
@@ -204,8 +206,9 @@ class Intake:
             destinations = await self._route(message, context)
             if senders is not None:
                 charge = await senders.charge(user, recipient_count)
-            if message.key is not None or len(message.content) > self._options.store_threshold:
-                await self._store_content(message, destinations)
+            copy_count = sum([len(destination.recipients) for destination in destinations])
+            if self._must_store(message) or len(message.content) * copy_count > self._options.store_total_threshold:
+                await self._store_content(message, copy_count)
             headers: Headers = {
                 TRACE_HEADER: make_traceparent(entropy[RANDOM_BYTES:], sample_threshold=self._options.trace_share)
             }
@@ -245,9 +248,11 @@ class Intake:
         message.key, message.stored = key, self._store.body(key)
         message.properties["size"] = key.size_bytes
 
-    async def _store_content(self, message: ReceivedMessage, destinations: Sequence[QueueRoute]) -> None:
+    def _must_store(self, message: ReceivedMessage) -> bool:
+        return message.key is not None or len(message.content) > self._options.store_threshold
+
+    async def _store_content(self, message: ReceivedMessage, copy_count: int) -> None:
         """Write the content to the message store, and record in its key how many queue messages will refer to it."""
-        copy_count = sum(len(destination.recipients) for destination in destinations)
         if not copy_count:  # no queue is configured for this message
             await self._discard_stored(message.key)
             return
@@ -258,6 +263,8 @@ class Intake:
                 message.key = await self._store.put(content, header_bytes=body_start(content))
             except StoreError as error:
                 self._events.write(STORE_LOST, message_id=message.transaction_id, reason=str(error))
+                if not self._must_store(message):
+                    return
                 raise MessageRejected(store_error_reply(error), stage="content", reason=str(error)) from error
             message.content = content[: message.key.header_bytes]
             for name in STORED_PROPERTIES:  # discard any key that a hook set

@@ -142,6 +142,7 @@ class ReceiveWorker:
                 server_id=settings.process.server_id,
                 broker_max_bytes=broker_max_bytes(settings),
                 store_threshold=self._get_store_threshold(settings),
+                store_total_threshold=settings.storage.inbound_total_threshold,
                 trace_share=round(settings.log.traces_percent * 2.56) if settings.log.traces_endpoint else 0,
             ),
             ServerResources(

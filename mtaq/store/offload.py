@@ -32,12 +32,12 @@ async def offload_queue_message(queue_message: QueueMessage, store: MessageStore
     return replace(queue_message, body=orjson.dumps(properties), publish_id=amqp_id)
 
 
-async def offload_content(properties: Mapping[str, Any], store: MessageStore) -> dict[str, Any]:
+async def offload_content(properties: Mapping[str, Any], store: MessageStore, *, copies: int = 1) -> dict[str, Any]:
     """Move a message's content to the store, and return its properties with store keys in place of it.
 
     If ``mime`` is a structured object, its attachments are moved instead.
 
-    Invalid content is left in place for delivery to report.
+    Invalid content is left in place for delivery to report. *copies* is the number of recipients that share it.
 
     Raises:
         StoreUnavailable: The content could not be written.
@@ -56,7 +56,7 @@ async def offload_content(properties: Mapping[str, Any], store: MessageStore) ->
         return result
     if ("data" in properties or properties.get("inlinecss")) and len(content) > _MAX_TEMPLATE_BYTES:
         return result
-    key = await _put(store, content, header_bytes=body_start(content))
+    key = (await _put(store, content))._replace(header_bytes=body_start(content), copies=copies)
     for name in CONTENT_PROPERTIES:
         result.pop(name, None)
     return result | stored_properties(content[: key.header_bytes], str(key))
@@ -87,7 +87,7 @@ async def _offload_attachment(attachment: Any, store: MessageStore) -> Any:
     return attachment | {name: "", "key": str(await _put(store, content))}
 
 
-async def _put(store: MessageStore, content: bytes, *, header_bytes: int = 0) -> StoredKey:
+async def _put(store: MessageStore, content: bytes) -> StoredKey:
     # Named after the content: a republished message stays identical, and recipients share one object.
     name = new_object_name(await store.store_id(), hashlib.sha256(content).hexdigest())
-    return await store.put(content, header_bytes=header_bytes, copies=1, name=name)
+    return await store.put(content, copies=1, name=name)

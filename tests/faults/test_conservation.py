@@ -98,7 +98,7 @@ class Scenario:
         options: dict[str, Any] = {f"rabbitmq_{role}": name for role, name in QUEUES.items()}
         options |= {"cluster_exchange": PREFIX, "dns_nameserver": f"127.0.0.1:{dns_port}"}
         if row["store"]:
-            options |= {"storage_address": self.storage, "storage_threshold": "10KB"}
+            options |= {"storage_address": self.storage, "storage_threshold": "10KB", "storage_total_threshold": 500}
         if row["hook"]:
             options["smtp_hook"] = f"python://tests.support.conservation_hooks:{row['hook'].title()}Hook"
         if row["smarthost"] is True:

@@ -61,7 +61,7 @@ class Installation:
         self.relay = Relay(
             directory, address, smarthost="127.0.0.1", smarthost_port=server_port, www_port=self.www_port,
             cluster_exchange=self.prefix, rabbitmq_dsn="", retry_interval=3600, max_attempts=0, smtp_threads=2,
-            storage_address=self.storage, storage_threshold="10KB", smtp_extract="true", **options,
+            storage_address=self.storage, storage_total_threshold="10KB", smtp_extract="true", **options,
         )  # fmt: skip
         self.relay.write_configuration()
         self.token = self.command("token", "make", "test", "--scope", "inject").stdout.strip()

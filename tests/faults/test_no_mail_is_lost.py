@@ -225,12 +225,14 @@ async def test_deferred_mail_survives_kills(tmp_path: Path, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=LONG_RABBITMQ)])
-async def test_content_in_message_store_survives_kills(tmp_path: Path, kind: str) -> None:
+@pytest.mark.parametrize(("threshold", "recipients"), [("storage_threshold", 1), ("storage_total_threshold", 3)])
+async def test_content_in_message_store_survives_kills(tmp_path: Path, kind: str, threshold: str, recipients: int):
     """All content is in the store, and half of the attempts are deferred, so that retries read it again."""
-    options = {"storage_address": f"dir://{tmp_path / 'store'}", "storage_threshold": 1}
+    options = {"storage_address": f"dir://{tmp_path / 'store'}", threshold: 1}
     faults = ["--reply", "rcpt=451 later", "--percent", "50"]
     with running_scenario(tmp_path, kind, script=True, faults=faults, **options) as scenario:
-        assert_no_mail_lost(scenario, await send_while_killing(scenario, ["receive", "deliver"] * max(1, ROUNDS // 2)))
+        victims = ["receive", "deliver"] * max(1, ROUNDS // 2)
+        assert_no_mail_lost(scenario, await send_while_killing(scenario, victims, recipients=recipients))
         assert len(list((tmp_path / "store").glob("??/*"))) >= 50
         assert not [line for line in scenario.relay.events("delivery.failed") if line["state"] == "storage"]
         assert not scenario.relay.events("bug")

@@ -15,6 +15,10 @@ from collections import Counter
 import pytest
 
 from mtaq.config import DeliverOptions
+from mtaq.config.storage import parse_storage_address
+from mtaq.store.content import MessageStore
+from mtaq.store.directory import prepare_directory
+from mtaq.store.offload import offload_content
 from tests.benchmarks.postfix import Postfix, can_run_postfix
 from tests.support.delivery import DeliveryHarness, options, outbox_json
 from tests.support.peers_exim import Exim, can_run_exim
@@ -55,13 +59,19 @@ def make_recipients(rng: random.Random, kinds: list[str], count: int, label: str
     return [f"{kind}-{label}-{number}@example.com" for number, kind in enumerate(chosen)]
 
 
-async def send_until_final(port: int, recipients: list[str], maximum: int, on_retry, **changes) -> dict[str, str]:
+async def send_until_final(
+    port: int, recipients: list[str], maximum: int, on_retry, store=None, **changes
+) -> dict[str, str]:
     """Send one message to all *recipients*, retry the deferred ones, and return each one's final outcome."""
     settings = options(delivery_port=port, delivery_max_recipients=maximum, max_attempts=MAX_ATTEMPTS, **changes)
-    async with DeliveryHarness(options=settings) as harness:
+    content = {}
+    if store is not None:
+        content = await offload_content(outbox_json(), store, copies=len(recipients))
+        content = {"mime": None, "mime-header": content["mime-header"], "key": content["key"]}
+    async with DeliveryHarness(options=settings, store=store) as harness:
         harness.resolver.add("example.com", (10, "mx.example.com", "127.0.0.1"))
         messages = [
-            outbox_json(recipient, message_id=f"test.{'0' * 26}.{number + 2}")
+            outbox_json(recipient, message_id=f"test.{'0' * 26}.{number + 2}") | content
             for number, recipient in enumerate(recipients)
         ]
         while messages:
@@ -172,7 +182,8 @@ class RandomServer:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_combining_recipients_does_not_change_outcomes_on_randomized_server(seed: int):
+async def test_combining_recipients_does_not_change_outcomes_on_randomized_server(seed: int, tmp_path):
+    """With odd seeds, the content is in the message store."""
     rng = random.Random(f"recipients {seed}")
     kinds = ["ok", "ok", *rng.sample(sorted({*DELIVERABLE, *RCPT_REPLIES, *CONTENT_REPLIES}), rng.randint(1, 4))]
     recipients = make_recipients(rng, kinds, rng.randint(5, 25), "r")
@@ -183,11 +194,14 @@ async def test_combining_recipients_does_not_change_outcomes_on_randomized_serve
         "delivery_timeouts": options().delivery_timeouts._replace(rcpt=0.3 if "stalls" in kinds else 60, dot=60),
     }
 
+    prepare_directory(tmp_path, tmp_path / "record")
+    store = MessageStore(parse_storage_address(str(tmp_path)), timeout_s=60, threads=2) if seed % 2 else None
+
     async def check(maximum: int) -> None:
         server = RandomServer(seed)
         async with await asyncio.start_server(server.serve, "127.0.0.1", 0) as listener:
             port = listener.sockets[0].getsockname()[1]
-            outcomes = await send_until_final(port, recipients, maximum, server.end_greylisting, **changes)
+            outcomes = await send_until_final(port, recipients, maximum, server.end_greylisting, store, **changes)
         assert outcomes == expected_outcomes(recipients), f"with delivery-max-recipients: {maximum}"
         assert server.received - server.unconfirmed == Counter(r for r in recipients if outcomes[r] == "success")
         assert maximum > 1 or server.largest_transaction == 1

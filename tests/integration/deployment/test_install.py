@@ -104,7 +104,7 @@ def test_init_with_directory_creates_self_contained_working_relay(tmp_path: Path
     finally:
         process.terminate()
         assert process.wait(60) == exits.OK
-    assert {path.name for path in directory.iterdir()} == {"mtaq.conf", "mtaq.log", "queue", "data", "run"}
+    assert {path.name for path in directory.iterdir()} == {"mtaq.conf", "mtaq.log", "queue", "store", "data", "run"}
 
 
 def try_submit(port: int) -> str:
