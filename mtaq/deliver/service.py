@@ -96,7 +96,7 @@ _EXPIRED_RESULT: Final = AttemptResult(
     result="timeout",
     code=554,
     status="5.4.7",
-    description=("message expired before it could be delivered"),
+    description="message expired before it could be delivered",
     final=True,
 )
 

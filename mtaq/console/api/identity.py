@@ -6,13 +6,13 @@ from fastapi import APIRouter
 
 from mtaq.console.api.queries import ConsoleDep
 from mtaq.console.schemas.clients import ClientList
-from mtaq.console.schemas.identity import AddressList, SigningAnswer
+from mtaq.console.schemas.identity import AddressList, SigningStatus
 
 router = APIRouter()
 
 
 @router.get("/signing")
-async def signing(console: ConsoleDep) -> SigningAnswer:
+async def signing(console: ConsoleDep) -> SigningStatus:
     """List DKIM keys with the status of their DNS records, and TLS certificates."""
     return await console.identity.signing()
 

@@ -12,7 +12,7 @@ from mtaq.console.api.actions import DryRun
 from mtaq.console.api.idempotency import IdempotencyKey, IdempotentRoute
 from mtaq.console.api.queries import ConsoleDep
 from mtaq.console.mail.selection import MAX_SELECTED_MESSAGES, MessageSelection
-from mtaq.console.schemas import Dialogue, Effect, MessageList, MessageStory
+from mtaq.console.schemas import Effect, MessageList, TraceDetails, Transcript
 from mtaq.console.schemas.mail import CancelEffect, MessageHeaders
 
 router = APIRouter(route_class=IdempotentRoute)
@@ -38,7 +38,7 @@ async def export_messages(console: ConsoleDep, query: SearchQuery = "", outcome:
 
 
 @router.get("/messages/{id:path}/attempts/{attempt}/dialogue")
-async def dialogue(console: ConsoleDep, id: str, attempt: int) -> Dialogue:
+async def dialogue(console: ConsoleDep, id: str, attempt: int) -> Transcript:
     """Get the SMTP transcript of one delivery attempt."""
     if (result := await console.transcript(id, attempt)) is None:
         raise HTTPException(404, f"Attempt {attempt} of message {id} was not found.")
@@ -52,14 +52,14 @@ async def headers(console: ConsoleDep, id: str) -> MessageHeaders:
 
 
 @router.get("/messages/{id:path}")
-async def message(console: ConsoleDep, id: str) -> MessageStory:
+async def message(console: ConsoleDep, id: str) -> TraceDetails:
     """Get the status and trace of a message. A `send` or `inject` token can get only its own messages."""
     if (result := await console.message(id)) is None:
         raise HTTPException(404, f"Message {id} was not found.")
     return result
 
 
-class ChosenMessages(BaseModel):
+class SelectedMessages(BaseModel):
     """A selection of messages, by ID or by query."""
 
     model_config = ConfigDict(extra="forbid")
@@ -73,14 +73,14 @@ class ChosenMessages(BaseModel):
         return MessageSelection(self.ids, self.query, self.outcome)
 
 
-class ChosenRecipients(ChosenMessages):
+class SelectedRecipients(SelectedMessages):
     """A selection of messages whose recipients will be suppressed."""
 
     reason: str = Field("", max_length=500, description="The reason for the suppression.")
     expires_at: str = Field("", max_length=100, description="When it expires, such as `30d`. Default: never.")
 
 
-class CancelMessages(ChosenMessages):
+class CancelMessages(SelectedMessages):
     """A selection of messages to cancel."""
 
     bounce: bool = Field(False, description="Send a bounce for each message.")
@@ -98,7 +98,7 @@ async def cancel(
 
 @router.post("/messages/again")
 async def again(
-    console: ConsoleDep, chosen: ChosenMessages, key: IdempotencyKey = "", dry_run: DryRun = False
+    console: ConsoleDep, chosen: SelectedMessages, key: IdempotencyKey = "", dry_run: DryRun = False
 ) -> Effect:
     """Resend delivered or failed messages whose content was retained. Returns 409 if none can be resent."""
     return await console.mail.resend(chosen.to_selection(), dry_run=dry_run)
@@ -106,7 +106,7 @@ async def again(
 
 @router.post("/messages/suppress")
 async def suppress(
-    console: ConsoleDep, chosen: ChosenRecipients, key: IdempotencyKey = "", dry_run: DryRun = False
+    console: ConsoleDep, chosen: SelectedRecipients, key: IdempotencyKey = "", dry_run: DryRun = False
 ) -> Effect:
     """Add the recipients of the selected messages to the suppression list."""
     texts = {"reason": chosen.reason, "expires_at": chosen.expires_at}

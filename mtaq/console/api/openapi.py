@@ -102,6 +102,29 @@ _ERROR_DESCRIPTIONS = {
     "504": "The request timed out.",
 }
 
+#: The former names of schemas, which code that was generated from the document may still use.
+_FORMER_SCHEMA_NAMES = {
+    "ChosenMessages": "SelectedMessages",
+    "ChosenRecipients": "SelectedRecipients",
+    "Concern": "Alert",
+    "DeadGroup": "DeadLetterGroup",
+    "Dialogue": "Transcript",
+    "DialogueLine": "TranscriptLine",
+    "EntryField": "RuleField",
+    "EntryList": "RuleList",
+    "EntryRow": "RuleRow",
+    "LineMistake": "InvalidLine",
+    "MessageStory": "TraceDetails",
+    "Now": "Dashboard",
+    "QueueAnswer": "QueueSummary",
+    "RefusedClient": "RejectedClient",
+    "ReportAnswer": "ReportTable",
+    "SigningAnswer": "SigningStatus",
+    "SiteAnswer": "SiteDetails",
+    "Station": "PipelineStage",
+    "StoryStep": "TraceRow",
+}
+
 
 def install_openapi(app: FastAPI) -> None:
     """Make the application serve the extended OpenAPI document instead of FastAPI's default one."""
@@ -121,6 +144,8 @@ def _complete_document(document: Schema) -> None:
     for name in ("HTTPValidationError", "ValidationError"):
         components["schemas"].pop(name, None)
     components["schemas"] |= {"Problem": _PROBLEM_SCHEMA, "OutboxMessage": _OUTBOX_MESSAGE}
+    for former_name, name in _FORMER_SCHEMA_NAMES.items():
+        components["schemas"][former_name] = components["schemas"][name] | {"title": former_name, "deprecated": True}
     components["securitySchemes"] = {
         "bearerAuth": {"type": "http", "scheme": "bearer", "description": "An API token from `mtaq token make`."}
     }

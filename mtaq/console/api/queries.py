@@ -11,15 +11,15 @@ from fastapi.responses import StreamingResponse
 from mtaq.console.console import Console
 from mtaq.console.schemas import (
     ChangeList,
-    EntryList,
+    Dashboard,
     Frame,
-    Now,
     QueueList,
     QueueMessages,
     ReplyGroup,
-    ReportAnswer,
+    ReportTable,
+    RuleList,
     SettingList,
-    SiteAnswer,
+    SiteDetails,
     SiteList,
 )
 from mtaq.console.stats.rates import Span
@@ -45,7 +45,7 @@ async def frame(console: ConsoleDep) -> Frame:
 
 
 @router.get("/now")
-async def now(console: ConsoleDep, span: Span = "hour") -> Now:
+async def now(console: ConsoleDep, span: Span = "hour") -> Dashboard:
     """Get the dashboard: alerts, waiting mail, and rates for the last hour or day."""
     return await console.dashboard(span)
 
@@ -94,7 +94,7 @@ async def replies(console: ConsoleDep, site: str) -> list[ReplyGroup]:
 
 
 @router.get("/sites/{site:path}")
-async def site(console: ConsoleDep, site: str, span: Span = "hour") -> SiteAnswer:
+async def site(console: ConsoleDep, site: str, span: Span = "hour") -> SiteDetails:
     """Get a site's limits, pauses and rates: per minute for an hour, or per ten minutes for a day."""
     if (result := await console.site(site, span)) is None:
         raise HTTPException(404, f"No mail was sent to {site} recently.")
@@ -120,7 +120,7 @@ async def queue(console: ConsoleDep, name: str, delayed: Delayed = False, limit:
 
 
 @router.get("/reports/{kind}")
-async def report(console: ConsoleDep, kind: Literal["failures", "sites", "feedback", "dmarc", "tls"]) -> ReportAnswer:
+async def report(console: ConsoleDep, kind: Literal["failures", "sites", "feedback", "dmarc", "tls"]) -> ReportTable:
     """Get a report that compares the last 24 hours with the previous week's daily average.
 
     `failures`, `sites` and `feedback` cover outbound mail; `dmarc` and `tls` summarize aggregate reports.
@@ -146,7 +146,7 @@ def _add_list_route(rule_type: RuleType) -> None:
         name=rule_type.name,
         summary=f"List the rules managed by `mtaq {rule_type.command}`",
     )
-    async def entries(console: ConsoleDep) -> EntryList:
+    async def entries(console: ConsoleDep) -> RuleList:
         return await console.list_rules(rule_type.name)
 
 

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from mtaq.console.health.trends import check_trends
 from mtaq.console.pace import Pace
-from mtaq.console.schemas import Button, Concern, Tone
+from mtaq.console.schemas import Alert, Button, Tone
 from mtaq.console.settings import read_settings_in_force
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.site_names import display_name
@@ -87,18 +87,18 @@ class HealthMonitor:
         queues = self._state.queues
         return QueueStatus(queues.depths) if queues.unavailable_since is None else QueueStatus({}, queues.last_error)
 
-    def alerts(self) -> list[Concern] | None:
+    def alerts(self) -> list[Alert] | None:
         """Return the current health problems as API alerts, or ``None`` before the first health check."""
         return None if self.problems is None else [self._build_alert(problem) for problem in self.problems]
 
-    def _build_alert(self, problem: Problem) -> Concern:
+    def _build_alert(self, problem: Problem) -> Alert:
         tone: Tone = (
             "held" if problem.check in _CHECKS_THAT_HOLD_MAIL else "lost" if problem.severity is ERROR else "later"
         )
         messages = problem.messages
         if problem.check == "pauses" and not messages:
             messages = self._state.history.digest.causes.get("pause", 0)
-        return Concern(
+        return Alert(
             rule=problem.rule, severity=problem.level, tone=tone, title=problem.title, text=problem.text,
             fix=problem.fix, since=datetime.fromtimestamp(problem.since or self._first_seen_at[problem.rule], UTC),
             messages=messages, button=_choose_button(problem),

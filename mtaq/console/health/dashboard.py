@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 
 from mtaq.console.formatting import format_duration, format_time, pluralize, spell_count
-from mtaq.console.schemas import Bar, Concern, Headline, Now, Station, Tone
+from mtaq.console.schemas import Alert, Bar, Dashboard, Headline, PipelineStage, Tone
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.flow import (
     compute_inbox_in_rate,
@@ -40,12 +40,12 @@ CAUSES: Mapping[str, tuple[str, Tone]] = {
 _DUE_BUCKETS = ((10, "Within 10 min"), (60, "Within an hour"), (1440, "Within a day"), (None, "Later"))
 
 
-def build_dashboard(state: ConsoleState, alerts: Sequence[Concern] | None, now: int, span: Span = "hour") -> Now:
+def build_dashboard(state: ConsoleState, alerts: Sequence[Alert] | None, now: int, span: Span = "hour") -> Dashboard:
     """Build the dashboard, with rates for the last hour or day. *alerts* is ``None`` if the health is unknown."""
     digest = state.history.digest
     delayed_count = count_delayed_messages(state)
     sites = rank_sites(state, now)
-    return Now(
+    return Dashboard(
         at=datetime.fromtimestamp(now, UTC),
         headline=_build_headline(state, alerts, now),
         concerns=list(alerts or ()),
@@ -59,7 +59,7 @@ def build_dashboard(state: ConsoleState, alerts: Sequence[Concern] | None, now: 
     )
 
 
-def _build_headline(state: ConsoleState, alerts: Sequence[Concern] | None, now: int) -> Headline:
+def _build_headline(state: ConsoleState, alerts: Sequence[Alert] | None, now: int) -> Headline:
     if alerts is None:
         return Headline(text="Checking the relay…")
     if alerts and alerts[0].severity == "error":
@@ -82,7 +82,7 @@ def _build_headline(state: ConsoleState, alerts: Sequence[Concern] | None, now: 
     return Headline(text=f"Mail is flowing. {text}" if is_flowing else text, more=" ".join(details), tone="later")
 
 
-def _build_pipeline(state: ConsoleState, now: int) -> list[Station]:
+def _build_pipeline(state: ConsoleState, now: int) -> list[PipelineStage]:
     """Return the stages of the mail pipeline, which show where a backlog is forming."""
     traffic_counts, queues = state.traffic.all, state.settings.queues
     received_count, delivered_count = (
@@ -100,11 +100,11 @@ def _build_pipeline(state: ConsoleState, now: int) -> list[Station]:
     consumer_count = 0 if inbox_depth is None else inbox_depth.consumers
     session_count = traffic_counts.total("sessions", now, 60)
     return [
-        Station(
+        PipelineStage(
             name="received", amount=received_count if has_traffic_data else None, unit="a min",
             note=f"{pluralize(session_count, 'session')} in the last minute",
         ),
-        Station(
+        PipelineStage(
             name="inbox", amount=None if inbox_depth is None else inbox_depth.queued, unit="wait",
             note="" if inbox_depth is None
             else "unacknowledged mail is not counted" if has_script and inbox_depth.unacked is None and not age_s
@@ -112,17 +112,17 @@ def _build_pipeline(state: ConsoleState, now: int) -> list[Station]:
             else f"oldest: about {format_duration(age_s)}" if age_s is not None else "",
             tone="lost" if inbox_depth is not None and inbox_depth.ready and not consumer_count else "plain",
         ),
-        Station(
+        PipelineStage(
             name="script", amount=script_rate, unit="a min",
             note="not used" if not has_script else "" if inbox_depth is None
             else pluralize(consumer_count, "consumer") if consumer_count else "no consumers",
             tone="lost" if has_script and inbox_depth and inbox_depth.ready and not consumer_count else "plain",
         ),
-        Station(
+        PipelineStage(
             name="outbox", amount=None if outbox_depth is None else outbox_depth.ready, unit="wait",
             note="" if outbox_depth is None else pluralize(outbox_depth.consumers, "worker", "workers") + " connected",
         ),
-        Station(
+        PipelineStage(
             name="delivered", amount=delivered_count if has_traffic_data else None, unit="a min",
             note=f"{pluralize(traffic_counts.total('deferred', now, 60), 'deferral')} in the last minute", tone="gone",
         ),

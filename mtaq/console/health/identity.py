@@ -10,7 +10,7 @@ from mtaq.config import Settings
 from mtaq.console.formatting import pluralize, spell_count
 from mtaq.console.health.dns_checks import DnsMonitor
 from mtaq.console.schemas import Chip, Headline, Tone
-from mtaq.console.schemas.identity import AddressList, AddressRow, CertificateRow, KeyRow, SigningAnswer
+from mtaq.console.schemas.identity import AddressList, AddressRow, CertificateRow, KeyRow, SigningStatus
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.traffic import HOUR_S
 from mtaq.diagnostics.certificates import CertificateInfo, check_expiry
@@ -49,7 +49,7 @@ class IdentityStatus:
         self._dns = DnsMonitor(state, settings)
         self.refresh = self._dns.refresh
 
-    async def signing(self) -> SigningAnswer:
+    async def signing(self) -> SigningStatus:
         """Return the DKIM keys with their DNS status, and the TLS certificates."""
         # Parsing keys is slow.
         return await asyncio.to_thread(_build_signing_status, self._state, self._dns, await self._load_keys())
@@ -59,7 +59,7 @@ class IdentityStatus:
         return _build_address_list(self._state, self._dns)
 
 
-def _build_signing_status(state: ConsoleState, dns: DnsMonitor, keys: Sequence[DkimKey]) -> SigningAnswer:
+def _build_signing_status(state: ConsoleState, dns: DnsMonitor, keys: Sequence[DkimKey]) -> SigningStatus:
     """Build the list of DKIM keys and TLS certificates."""
     rows = []
     for key in keys:
@@ -90,7 +90,7 @@ def _build_signing_status(state: ConsoleState, dns: DnsMonitor, keys: Sequence[D
         headline = Headline(text=text, more="The DNS record is missing or contains a different key.", tone="lost")
     else:
         headline = Headline(text=f"{spell_count(len(rows), 'DKIM key')} available for signing.")
-    return SigningAnswer(
+    return SigningStatus(
         headline=headline, keys=rows, certificates=[*map(_build_certificate_row, state.resources.certificates)]
     )
 

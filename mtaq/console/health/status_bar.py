@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 from mtaq.console.auth.viewer import Viewer
 from mtaq.console.formatting import pluralize
-from mtaq.console.schemas import Chip, Concern, Frame, InstanceState, Tone
+from mtaq.console.schemas import Alert, Chip, Frame, InstanceState, Tone
 from mtaq.console.snapshot import ConsoleState
 
 _PAGE_BY_ALERT = {
@@ -17,7 +17,7 @@ _PAGE_BY_ALERT = {
 }
 
 
-def build_page_frame(state: ConsoleState, alerts: Sequence[Concern] | None, viewer: Viewer, now: int) -> Frame:
+def build_page_frame(state: ConsoleState, alerts: Sequence[Alert] | None, viewer: Viewer, now: int) -> Frame:
     """Return the status bar and menu badges for a user. *alerts* is ``None`` if the health is unknown."""
     instances = [
         InstanceState(
@@ -36,7 +36,7 @@ def build_page_frame(state: ConsoleState, alerts: Sequence[Concern] | None, view
     )  # fmt: skip
 
 
-def _summarize_cluster(instances: Sequence[InstanceState], alerts: Sequence[Concern] | None) -> tuple[str, Tone]:
+def _summarize_cluster(instances: Sequence[InstanceState], alerts: Sequence[Alert] | None) -> tuple[str, Tone]:
     live_instances = [instance for instance in instances if not instance.silent]
     if not live_instances:
         return "the relay is not responding", "lost"
@@ -51,9 +51,9 @@ def _summarize_cluster(instances: Sequence[InstanceState], alerts: Sequence[Conc
     return f"{summary}, {pluralize(len(alerts), 'alert')}", "lost" if alerts[0].severity == "error" else "later"
 
 
-def _build_badges(alerts: Sequence[Concern]) -> dict[str, Chip]:
+def _build_badges(alerts: Sequence[Alert]) -> dict[str, Chip]:
     """Return a badge for each page that has alerts."""
-    alerts_by_page: dict[str, list[Concern]] = {}
+    alerts_by_page: dict[str, list[Alert]] = {}
     for alert in alerts:
         page = _PAGE_BY_ALERT.get(alert.rule.partition(" ")[0])
         if page is not None:

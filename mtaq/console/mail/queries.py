@@ -21,7 +21,7 @@ from mtaq.console.mail.selection import MessageSelection
 from mtaq.console.mail.status import build_message_row
 from mtaq.console.mail.traces import find_trace
 from mtaq.console.mail.visibility import find_by_id, find_by_transaction_id
-from mtaq.console.schemas import MessageList, MessageRow, MessageStory
+from mtaq.console.schemas import MessageList, MessageRow, TraceDetails
 from mtaq.model.times import utc_now
 from mtaq.state.blocking import run_in_thread
 from mtaq.telemetry.message_trace import TraceStep
@@ -76,10 +76,10 @@ class MessageQueries:
             )
         )
 
-    async def trace(self, id: str) -> tuple[MessageStory, list[TraceStep]] | None:
+    async def trace(self, id: str) -> tuple[TraceDetails, list[TraceStep]] | None:
         """Return the trace of a message and its raw steps, or ``None`` if it is not found."""
 
-        def query(index: MailIndex) -> tuple[MessageStory, list[TraceStep]] | None:
+        def query(index: MailIndex) -> tuple[TraceDetails, list[TraceStep]] | None:
             directory = self._history_directory
             return find_trace(
                 index, directory, id, viewer.get(), utc_now(), has_archive=self._has_archive, inbox=self._inbox

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from mtaq.config.providers import load_smarthost_providers
 from mtaq.console.pages.form_layouts import FORM_LAYOUTS, TEST_LABELS, FieldLabel, FormLayout
 from mtaq.console.problems import FieldError
-from mtaq.console.schemas import EntryRow
+from mtaq.console.schemas import RuleRow
 from mtaq.model.ip import is_ip
 from mtaq.model.masking import MASK, mask_properties
 from mtaq.state.rule import Argument, Rule, RuleTestCommand, RuleType, declared_arguments, secret_fields
@@ -221,7 +221,7 @@ def _mask_assignment(text: str) -> str:
     return text if masked_value == value else f"{name}={json.dumps(masked_value)}"
 
 
-def build_form_values(rule_type: RuleType, row: EntryRow) -> dict[str, str]:
+def build_form_values(rule_type: RuleType, row: RuleRow) -> dict[str, str]:
     """Return the form values for editing an existing rule."""
     values = {}
     for name, argument in get_rule_arguments(rule_type).items():

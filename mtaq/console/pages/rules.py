@@ -28,7 +28,7 @@ from mtaq.console.pages.undo import change_rules_with_undo, redirect_with_flash
 from mtaq.console.pages.view import link, render_page
 from mtaq.console.rules.editing import build_rule, format_rule_row
 from mtaq.console.rules.nouns import get_rule_noun
-from mtaq.console.schemas import Chip, EntryList, EntryRow
+from mtaq.console.schemas import Chip, RuleList, RuleRow
 from mtaq.model.masking import MASK
 from mtaq.model.times import utc_now
 from mtaq.state.rule import RuleType, secret_fields
@@ -90,8 +90,8 @@ class RulePageRequest(NamedTuple):
 
     group: str
     rule_type: RuleType
-    listing: EntryList
-    edited: EntryRow | None
+    listing: RuleList
+    edited: RuleRow | None
     base_query: Mapping[str, str]
 
 
@@ -155,7 +155,7 @@ def _list_note_columns(rule_type: RuleType) -> list[str]:
     return [name for name in ("expires_at", "reason", "comment") if name in get_rule_arguments(rule_type)]
 
 
-def _list_visible_columns(listing: EntryList) -> list[str]:
+def _list_visible_columns(listing: RuleList) -> list[str]:
     """Return the non-empty columns, with the destination first."""
     names = [name for name in (listing.rows[0].cells if listing.rows else ()) if name not in _COMMON_COLUMNS]
     columns = [name for name in names if name in ("from", "to") or any(row.cells[name] for row in listing.rows)]
@@ -166,7 +166,7 @@ def _list_visible_columns(listing: EntryList) -> list[str]:
 
 
 def _build_rule_row(
-    request: Request, selection: RulePageRequest, columns: Sequence[str], row: EntryRow
+    request: Request, selection: RulePageRequest, columns: Sequence[str], row: RuleRow
 ) -> dict[str, Any]:
     cells = [_format_column(selection.rule_type, name, row.cells.get(name, row.id)) for name in columns]
     notes = {
@@ -275,7 +275,7 @@ def _preview_effects(request: Request, selection: RulePageRequest, parsed: Parse
     return [*sentences, *request.app.state.console.describe_affected_mail(selection.rule_type.name, rule)]
 
 
-def _hidden_field_differs(rule_type: RuleType, parsed: ParsedForm, new_row: EntryRow, old_row: EntryRow) -> bool:
+def _hidden_field_differs(rule_type: RuleType, parsed: ParsedForm, new_row: RuleRow, old_row: RuleRow) -> bool:
     """Return whether a field that the list does not show, such as the reason or a password, has changed."""
     has_new_secret = any(parsed.values.get(name, MASK) != MASK for name in secret_fields(rule_type.rule_class))
     return has_new_secret or build_form_values(rule_type, new_row) != build_form_values(rule_type, old_row)

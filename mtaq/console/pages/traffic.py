@@ -14,7 +14,7 @@ from mtaq.console.pages.forms import parse_rule_form
 from mtaq.console.pages.undo import change_rules_with_undo, redirect_with_flash
 from mtaq.console.pages.view import link, render_page
 from mtaq.console.rules.editing import build_rule
-from mtaq.console.schemas import Effect, EntryRow
+from mtaq.console.schemas import Effect, RuleRow
 from mtaq.console.stats.rates import Span
 from mtaq.console.stats.site_order import SiteOrder
 from mtaq.state.rules import RULE_TYPES
@@ -142,7 +142,7 @@ async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse
     )
 
 
-def _describe_pause(pause: EntryRow) -> dict[str, str]:
+def _describe_pause(pause: RuleRow) -> dict[str, str]:
     """Describe a pause's expiry and reason."""
     expiry_text = (
         "until resumed" if pause.expires_at is None else f"until {formatting.format_time(pause.expires_at)} UTC"

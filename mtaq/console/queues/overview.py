@@ -9,7 +9,7 @@ from typing import Literal
 from mtaq.console.formatting import pluralize, spell_count
 from mtaq.console.mail.digest import HOLD_CAUSES
 from mtaq.console.queues.monitor import total_depth
-from mtaq.console.schemas import DeadGroup, DueBucket, Headline, QueueAnswer, QueueList, Tone
+from mtaq.console.schemas import DeadLetterGroup, DueBucket, Headline, QueueList, QueueSummary, Tone
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.flow import (
     compute_inbox_in_rate,
@@ -34,10 +34,10 @@ MIN_GROWTH = 100
 QueueRole = Literal["inbox", "outbox", "waiting", "results", "dead", "other"]
 
 
-def build_queue_list(state: ConsoleState, dead_letter_groups: list[DeadGroup], now: int) -> QueueList:
+def build_queue_list(state: ConsoleState, dead_letter_groups: list[DeadLetterGroup], now: int) -> QueueList:
     """Return the status of all configured queues. *dead_letter_groups* holds the dead letters grouped by reason."""
     queue_options = state.settings.queues
-    rows: list[QueueAnswer] = []
+    rows: list[QueueSummary] = []
     for name, depth in state.queues.depths.items() if state.queues.unavailable_since is None else ():
         rows.append(_build_queue_row(state, name, depth, now))
         if name == queue_options.rabbitmq_outbox:
@@ -49,7 +49,7 @@ def build_queue_list(state: ConsoleState, dead_letter_groups: list[DeadGroup], n
     )
 
 
-def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, now: int) -> QueueAnswer:
+def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, now: int) -> QueueSummary:
     queue_options, traffic_totals = state.settings.queues, state.traffic.all
     role, note = _describe_role(state, name)
     in_rate = compute_inbox_in_rate(state, now) if name == queue_options.rabbitmq_inbox and role == "inbox" else None
@@ -71,7 +71,7 @@ def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, n
     elif role == "inbox" and _is_opaque(depth):
         note += "; mtaq cannot tell how many it holds"
     is_inbox = name == queue_options.rabbitmq_inbox
-    return QueueAnswer(
+    return QueueSummary(
         name=name, role=role, note=note, messages=count, in_per_minute=in_rate, out_per_minute=outgoing_rate,
         oldest_s=estimate_inbox_age_s(state, now) if is_inbox else get_oldest_age_s(depth, now),
         readers=None if depth is None else depth.consumers, trend=state.queues.trend(name), tone=tone,
@@ -97,11 +97,11 @@ def _describe_role(state: ConsoleState, name: str) -> tuple[QueueRole, str]:
     return "other", "Consumed by your application"
 
 
-def _build_delayed_row(state: ConsoleState, now: int) -> QueueAnswer:
+def _build_delayed_row(state: ConsoleState, now: int) -> QueueSummary:
     """Combine the outbox's delay queues into one row."""
     oldest_at = min((site.oldest_at for site in state.history.digest.sites.values() if site.total), default=None)
     count = count_delayed_messages(state)
-    return QueueAnswer(
+    return QueueSummary(
         name=f"{state.settings.queues.rabbitmq_outbox}, waiting", role="waiting", note="Retried automatically",
         messages=count, in_per_minute=None, out_per_minute=None,
         oldest_s=None if oldest_at is None or not count else int(now - oldest_at), readers=None, trend=[],
@@ -109,7 +109,7 @@ def _build_delayed_row(state: ConsoleState, now: int) -> QueueAnswer:
     )  # fmt: skip
 
 
-def _build_headline(state: ConsoleState, rows: list[QueueAnswer]) -> Headline:
+def _build_headline(state: ConsoleState, rows: list[QueueSummary]) -> Headline:
     if not rows:
         return Headline(text=f"{state.broker_name()} is unavailable.", more=state.queues.last_error, tone="lost")
     count = count_delayed_messages(state) or 0
@@ -165,7 +165,7 @@ def _build_due_buckets(state: ConsoleState) -> list[DueBucket]:
 _DUE_CATEGORIES = ("later", "held", "scheduled")
 
 
-async def group_dead_letters(state: ConsoleState) -> list[DeadGroup]:
+async def group_dead_letters(state: ConsoleState) -> list[DeadLetterGroup]:
     """Group the messages in ``rabbitmq-dead`` by reason, most frequent first.
 
     Raises:
@@ -186,7 +186,7 @@ async def group_dead_letters(state: ConsoleState) -> list[DeadGroup]:
         if note.event == "outbox.dead"
     }
     return [
-        DeadGroup(
+        DeadLetterGroup(
             reason=reason, messages=count,
             since=datetime.fromtimestamp(first_seen_by_reason[reason], UTC) if reason in first_seen_by_reason else None,
         )

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 from mtaq.console.auth.viewer import get_current_author
 from mtaq.console.formatting import spell_count
 from mtaq.console.rules.nouns import get_rule_noun
-from mtaq.console.schemas import EntryField, EntryList, EntryRow, Headline
+from mtaq.console.schemas import Headline, RuleField, RuleList, RuleRow
 from mtaq.model.masking import mask_properties
 from mtaq.model.times import utc_now
 from mtaq.state.database import Database, Versions, run_with_database
@@ -50,12 +50,12 @@ class RuleService:
         self._address = address
         self._recipient_delimiter = recipient_delimiter
 
-    async def list(self, type_name: str) -> EntryList:
+    async def list(self, type_name: str) -> RuleList:
         """Return the unexpired rules of one type, formatted for display."""
         now, rule_type = utc_now(), RULE_TYPES[type_name]
         stored_rules = await self._with_database(lambda database: database.list_rules(type_name))
         rules = sorted((rule for rule in stored_rules if not rule.is_expired(now)), key=rule_type.sort_key)
-        return EntryList(
+        return RuleList(
             kind=type_name,
             verb=rule_type.command,
             headline=Headline(text=_format_headline(rule_type, len(rules))),
@@ -81,7 +81,7 @@ class RuleService:
         """Return the version counters, and all rules (even expired ones) of each type whose version changed."""
         return await self._with_database(lambda database: database.read(type_names, known_versions=known_versions))
 
-    async def list_site_pauses(self, site: str) -> Sequence[EntryRow]:
+    async def list_site_pauses(self, site: str) -> Sequence[RuleRow]:
         """Return the pauses that apply to all mail for *site*, regardless of sender."""
         rules = build_live_rules(await self.read("pauses"), utc_now)
         if "pauses" not in rules.tables:
@@ -159,13 +159,13 @@ def build_rule(rule_type: RuleType, values: Mapping[str, Any]) -> Any:
     return rule_type.build_rule(values, utc_now())
 
 
-def format_rule_row(rule_type: RuleType, rule: Any) -> EntryRow:
+def format_rule_row(rule_type: RuleType, rule: Any) -> RuleRow:
     """Format *rule* as a row of a listing."""
     columns: dict[str, str | bool | datetime | None] = dict(rule_type.row(rule))
     values = {name: value for name, value in _flatten(to_json(rule.masked())).items() if name not in SECRET_FIELDS}
     if "properties" in values:
         values["properties"] = mask_properties(values["properties"])
-    return EntryRow(
+    return RuleRow(
         id=rule.id, cells=columns, values=values, expires_at=rule.expires_at, reason=rule.reason,
         automatic=rule.automatic, created_at=rule.created_at,
     )  # fmt: skip
@@ -179,7 +179,7 @@ def _flatten(values: dict[str, Any]) -> dict[str, Any]:
     return flat_values
 
 
-def list_input_fields(rule_type: RuleType) -> list[EntryField]:
+def list_input_fields(rule_type: RuleType) -> list[RuleField]:
     """Return the input fields of a rule type, with the common fields last."""
     arguments = declared_arguments(rule_type.rule_class)
     common_arguments = {name: arguments.pop(name) for name in declared_arguments(Rule)}
@@ -191,9 +191,9 @@ def list_input_fields(rule_type: RuleType) -> list[EntryField]:
     return [_build_field(name, argument) for name, argument in all_arguments.items()]
 
 
-def _build_field(name: str, argument: Argument) -> EntryField:
+def _build_field(name: str, argument: Argument) -> RuleField:
     options = argument.options
-    return EntryField(
+    return RuleField(
         name=name,
         flag=argument.flags[0] if argument.flags else "",
         help=options["help"],

@@ -18,7 +18,7 @@ from typing import IO, Any
 from mtaq.console.formatting import spell_count
 from mtaq.console.problems import FieldError
 from mtaq.console.rules.suppressions import SuppressionService
-from mtaq.console.schemas import Chip, ImportEffect, LineMistake
+from mtaq.console.schemas import Chip, ImportEffect, InvalidLine
 from mtaq.model.table import TableError
 from mtaq.model.times import utc_now
 from mtaq.state.suppression_file import COLUMN_NAMES, SuppressionFile, export_row
@@ -110,12 +110,12 @@ class SuppressionImport:
         return SuppressionFile(self.file, defaults, on_error=on_error, encoding=self.encoding)
 
     def _run(self, store: SuppressionStore, operation: _EntryHandler, backup: IO[bytes] | None = None) -> ImportEffect:
-        errors: list[LineMistake] = []
+        errors: list[InvalidLine] = []
         stats = _ImportStats(store, backup)
 
         def record_error(line: int, text: str) -> None:
             if len(errors) < _MAX_REPORTED_ERRORS:
-                errors.append(LineMistake(line=line, text=text))
+                errors.append(InvalidLine(line=line, text=text))
 
         try:
             reader = self._open_reader(record_error)

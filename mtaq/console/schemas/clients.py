@@ -21,7 +21,7 @@ class OpenSession(ResponseModel):
     tls: str | None
 
 
-class RefusedClient(ResponseModel):
+class RejectedClient(ResponseModel):
     """A client that was rejected in the last hour."""
 
     client: str
@@ -40,5 +40,5 @@ class ClientList(ResponseModel):
     sessions: list[OpenSession] | None
     """The sessions with the most messages; `None` if the relay is not responding."""
     sessions_total: int | None
-    refused: list[RefusedClient]
+    refused: list[RejectedClient]
     refused_total: int

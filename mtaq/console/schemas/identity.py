@@ -43,7 +43,7 @@ class CertificateRow(ResponseModel):
     chip: Chip
 
 
-class SigningAnswer(ResponseModel):
+class SigningStatus(ResponseModel):
     """The status of DKIM keys and TLS certificates."""
 
     headline: Headline

@@ -106,7 +106,7 @@ class TimeSpan(ResponseModel):
     tone: Tone = "plain"
 
 
-class StoryStep(ResponseModel):
+class TraceRow(ResponseModel):
     """One step in a message trace."""
 
     at: datetime
@@ -119,16 +119,16 @@ class StoryStep(ResponseModel):
     """The new values of properties changed by the consumer script."""
 
 
-class MessageStory(ResponseModel):
+class TraceDetails(ResponseModel):
     """The full trace of a message."""
 
     headline: Headline
     message: MessageRow
     spans: list[TimeSpan]
-    steps: list[StoryStep]
+    steps: list[TraceRow]
 
 
-class DialogueLine(ResponseModel):
+class TranscriptLine(ResponseModel):
     """A line of an SMTP session."""
 
     ms: int
@@ -139,12 +139,12 @@ class DialogueLine(ResponseModel):
     """Whether this line decided the attempt."""
 
 
-class Dialogue(ResponseModel):
+class Transcript(ResponseModel):
     """The SMTP transcript of one delivery attempt."""
 
     id: str
     attempt: int
-    lines: list[DialogueLine]
+    lines: list[TranscriptLine]
     """Empty if the transcript was not retained; `note` explains why."""
     note: str = ""
 

@@ -8,7 +8,7 @@ from typing import Any
 from mtaq.console.schemas.common import Chip, Headline, ResponseModel
 
 
-class EntryField(ResponseModel):
+class RuleField(ResponseModel):
     """An input field of a rule."""
 
     name: str
@@ -22,31 +22,31 @@ class EntryField(ResponseModel):
     is_switch: bool
 
 
-class EntryRow(ResponseModel):
+class RuleRow(ResponseModel):
     """A rule in a listing."""
 
     id: str
     cells: dict[str, str | bool | datetime | None]
     """Display values by column, in column order."""
     values: dict[str, Any]
-    """All fields except secrets, named as in `EntryField`."""
+    """All fields except secrets, named as in `RuleField`."""
     expires_at: datetime | None
     reason: str
     automatic: bool
     created_at: datetime
 
 
-class EntryList(ResponseModel):
+class RuleList(ResponseModel):
     """The rules of one type."""
 
     kind: str
     verb: str
     """The CLI command for this rule type."""
     headline: Headline
-    rows: list[EntryRow]
-    fields: list[EntryField]
+    rows: list[RuleRow]
+    fields: list[RuleField]
     """The fields for creating a rule."""
-    test: list[EntryField] | None
+    test: list[RuleField] | None
     """The fields for testing rules; `None` if this type has no test."""
 
 
@@ -64,7 +64,7 @@ class Effect(ResponseModel):
     """A newly created token, which is returned only once."""
 
 
-class ReportAnswer(ResponseModel):
+class ReportTable(ResponseModel):
     """A tabular report."""
 
     kind: str

@@ -31,7 +31,7 @@ class SuppressionList(ResponseModel):
     """Cursor of the next page."""
 
 
-class LineMistake(ResponseModel):
+class InvalidLine(ResponseModel):
     """An invalid line that was skipped during an import."""
 
     line: int
@@ -45,7 +45,7 @@ class ImportEffect(Effect):
     entries: int
     wrong: int
     """The number of invalid lines skipped."""
-    mistakes: list[LineMistake]
+    mistakes: list[InvalidLine]
     """Details of the first invalid lines."""
     notes: list[str]
     """Remarks on how the file was interpreted."""

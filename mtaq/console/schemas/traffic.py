@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import Any, Literal
 
 from mtaq.console.schemas.common import Bar, Button, Chip, Headline, Rates, ResponseModel, Tone
-from mtaq.console.schemas.rules import EntryRow
+from mtaq.console.schemas.rules import RuleRow
 
 
 class InstanceState(ResponseModel):
@@ -41,7 +41,7 @@ class Frame(ResponseModel):
     """In trial mode, the test server that receives all mail: `smtp-sink-address`."""
 
 
-class Concern(ResponseModel):
+class Alert(ResponseModel):
     """An alert that needs attention."""
 
     rule: str
@@ -59,7 +59,7 @@ class Concern(ResponseModel):
     button: Button | None
 
 
-class Station(ResponseModel):
+class PipelineStage(ResponseModel):
     """One of the five stages of the mail pipeline."""
 
     name: Literal["received", "inbox", "script", "outbox", "delivered"]
@@ -90,13 +90,13 @@ class SiteRow(ResponseModel):
     """The main cause of delays; `None` if no mail is waiting."""
 
 
-class Now(ResponseModel):
+class Dashboard(ResponseModel):
     """The dashboard: throughput, alerts and deferred mail."""
 
     at: datetime
     headline: Headline
-    concerns: list[Concern]
-    line: list[Station]
+    concerns: list[Alert]
+    line: list[PipelineStage]
     rates: Rates
     waiting: int | None
     """The number of messages queued for a later attempt."""
@@ -160,7 +160,7 @@ class SiteSource(ResponseModel):
     """The fraction of today's warm-up cap that has been used; `None` without a warm-up."""
 
 
-class SiteAnswer(ResponseModel):
+class SiteDetails(ResponseModel):
     """Delivery statistics, limits and pauses for one site."""
 
     headline: Headline
@@ -171,11 +171,11 @@ class SiteAnswer(ResponseModel):
     limits: list[LimitUse]
     replies: list[ReplyGroup]
     sources: list[SiteSource]
-    pauses: list[EntryRow]
+    pauses: list[RuleRow]
     """The pauses that apply to all mail for the site."""
 
 
-class QueueAnswer(ResponseModel):
+class QueueSummary(ResponseModel):
     """The status of one queue."""
 
     name: str
@@ -201,7 +201,7 @@ class DueBucket(ResponseModel):
     scheduled: int
 
 
-class DeadGroup(ResponseModel):
+class DeadLetterGroup(ResponseModel):
     """Dead letters with the same reason."""
 
     reason: str
@@ -213,9 +213,9 @@ class QueueList(ResponseModel):
     """Queue depths, the retry schedule and dead letters."""
 
     headline: Headline
-    queues: list[QueueAnswer]
+    queues: list[QueueSummary]
     due: list[DueBucket]
-    dead: list[DeadGroup]
+    dead: list[DeadLetterGroup]
 
 
 class QueuedMessage(ResponseModel):

@@ -10,7 +10,7 @@ from typing import Any
 
 from mtaq.console.formatting import spell_count
 from mtaq.console.schemas import Headline
-from mtaq.console.schemas.clients import ClientList, OpenSession, RefusedClient
+from mtaq.console.schemas.clients import ClientList, OpenSession, RejectedClient
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now
 from mtaq.net.control_socket import send_control_request
@@ -41,7 +41,7 @@ async def list_clients(state: ConsoleState) -> ClientList:
         sessions=None if sessions is None else sessions[:MAX_ROWS],
         sessions_total=None if sessions is None else len(sessions),
         refused=[
-            RefusedClient(
+            RejectedClient(
                 client=rejection.client, reason=rejection.reason, times=rejection.count,
                 last_at=datetime.fromtimestamp(rejection.last_at, UTC), block=_find_block_id(blocks, rejection.client),
             )

@@ -7,7 +7,7 @@ from datetime import datetime
 
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import DELIVERED, FAILED
-from mtaq.console.schemas import Headline, ReportAnswer
+from mtaq.console.schemas import Headline, ReportTable
 
 PERIOD_S = 7 * 86_400
 MAX_TAGS = 500
@@ -26,7 +26,7 @@ GROUP BY tags
 """  # noqa: S608 - constants only
 
 
-def build_feedback_report(index: MailIndex, now: datetime) -> ReportAnswer:
+def build_feedback_report(index: MailIndex, now: datetime) -> ReportTable:
     """Report the rates of all mail and of each tag, and warn if complaints near the providers' limit."""
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for row in index.query_bulk(_COUNT_SQL, (index.first_since(now.timestamp() - PERIOD_S),)):
@@ -37,7 +37,7 @@ def build_feedback_report(index: MailIndex, now: datetime) -> ReportAnswer:
         rates = (f"{_compute_percent(count, name):.2f}% ({count[name]:,})" for name in _RATE_NAMES)
         rows.append([tag, count["sent"], *rates])
     columns = ["Tag", "Sent in 7 days", "Bounces", "Complaints", "Unsubscribes"]
-    return ReportAnswer(kind="feedback", headline=_build_headline(counts), columns=columns, rows=rows)
+    return ReportTable(kind="feedback", headline=_build_headline(counts), columns=columns, rows=rows)
 
 
 def _compute_percent(count: Counter[str], name: str) -> float:

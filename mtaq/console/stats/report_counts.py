@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from mtaq.console.formatting import format_percent, spell_count
-from mtaq.console.schemas import Headline, ReportAnswer
+from mtaq.console.schemas import Headline, ReportTable
 
 if TYPE_CHECKING:
     from mtaq.console.mail.index import MailIndex
@@ -74,7 +74,7 @@ def _query_totals(index: MailIndex, now: datetime, *kinds: str) -> list[sqlite3.
     )
 
 
-def build_dmarc_report(index: MailIndex, now: datetime) -> ReportAnswer:
+def build_dmarc_report(index: MailIndex, now: datetime) -> ReportTable:
     """Summarize the DMARC reports received for our domains."""
     rows = _query_totals(index, now, "dmarc")
     passed, failed = (sum(row[name] for row in rows) for name in ("passed", "failed"))
@@ -82,21 +82,21 @@ def build_dmarc_report(index: MailIndex, now: datetime) -> ReportAnswer:
     if passed + failed:
         text = f"{format_percent(passed / (passed + failed))} of {passed + failed:,} reported messages passed DMARC."
     detail = "" if rows else "To receive reports, publish a local address in the rua= tag of your DMARC record."
-    return ReportAnswer(
+    return ReportTable(
         kind="dmarc", headline=Headline(text=text, more=detail),
         columns=["Domain", "Passed", "Failed", "Passed a day before", "Failed a day before", "Most failures from"],
         rows=[[row["domain"], *_build_count_cells(row), row["worst"][12:]] for row in rows],
     )  # fmt: skip
 
 
-def build_tls_report(index: MailIndex, now: datetime) -> ReportAnswer:
+def build_tls_report(index: MailIndex, now: datetime) -> ReportTable:
     """Summarize the TLS reports received and sent."""
     rows = _query_totals(index, now, "tlsrpt", "ours")
     failed_count = sum(row["failed"] for row in rows)
     text = "No TLS reports in the last 24 hours."
     if any(row["passed"] + row["failed"] for row in rows):
         text = f"{spell_count(failed_count, 'TLS session')} failed, according to reports from the last 24 hours."
-    return ReportAnswer(
+    return ReportTable(
         kind="tls", headline=Headline(text=text),
         columns=["Domain", "Told by", "Safe", "Failed", "Safe a day before", "Failed a day before", "Mostly"],
         rows=[

@@ -7,7 +7,7 @@ from datetime import datetime
 
 from mtaq.console.formatting import format_percent, spell_count
 from mtaq.console.mail.index import MailIndex
-from mtaq.console.schemas import Headline, ReportAnswer
+from mtaq.console.schemas import Headline, ReportTable
 from mtaq.console.stats import feedback_rates, report_counts
 
 #: Rows per report; those with the most messages come first.
@@ -27,7 +27,7 @@ FROM site_hours WHERE hour >= ?1 AND site > 0 GROUP BY site ORDER BY delivered +
 _SUM_OUTCOMES_SQL = "SELECT sum(delivered) AS delivered, sum(failed) AS failed FROM site_hours WHERE hour >= ?"
 
 
-def build_failure_report(index: MailIndex, now: datetime) -> ReportAnswer:
+def build_failure_report(index: MailIndex, now: datetime) -> ReportTable:
     """Report permanent failures by site and reply."""
     window = index.report_window(now.timestamp())
     rows = index.query_bulk(_FAILURES_SQL, (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS))
@@ -37,7 +37,7 @@ def build_failure_report(index: MailIndex, now: datetime) -> ReportAnswer:
         if failed_count
         else "No failures in the last 24 hours."
     )
-    return ReportAnswer(
+    return ReportTable(
         kind="failures", headline=Headline(text=text, more=_describe_truncation(len(rows))),
         columns=["Site", "Code", "Reply", "Last 24 hours", "A day in the week before"],
         rows=[
@@ -48,7 +48,7 @@ def build_failure_report(index: MailIndex, now: datetime) -> ReportAnswer:
     )  # fmt: skip
 
 
-def build_site_report(index: MailIndex, now: datetime) -> ReportAnswer:
+def build_site_report(index: MailIndex, now: datetime) -> ReportTable:
     """Report delivered and failed messages by site."""
     window = index.report_window(now.timestamp())
     rows = index.query_bulk(_SITES_SQL, (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS))
@@ -59,7 +59,7 @@ def build_site_report(index: MailIndex, now: datetime) -> ReportAnswer:
         if total
         else "No mail went out."
     )
-    return ReportAnswer(
+    return ReportTable(
         kind="sites", headline=Headline(text=text, more=_describe_truncation(len(rows))),
         columns=["Site", "Delivered", "Failed", "Delivered a day before", "Failed a day before"],
         rows=[
@@ -74,7 +74,7 @@ def _describe_truncation(row_count: int) -> str:
     return f"Only the {MAX_REPORT_ROWS} largest rows are shown." if row_count >= MAX_REPORT_ROWS else ""
 
 
-REPORTS: dict[str, Callable[[MailIndex, datetime], ReportAnswer]] = {
+REPORTS: dict[str, Callable[[MailIndex, datetime], ReportTable]] = {
     "failures": build_failure_report,
     "sites": build_site_report,
     "feedback": feedback_rates.build_feedback_report,

@@ -11,11 +11,11 @@ from mtaq.console.mail.digest import HOLD_CAUSES, SiteBacklog
 from mtaq.console.problems import parse_cursor
 from mtaq.console.schemas import (
     Chip,
-    EntryRow,
     Headline,
     LimitUse,
     ReplyGroup,
-    SiteAnswer,
+    RuleRow,
+    SiteDetails,
     SiteList,
     SiteRow,
     SiteSource,
@@ -137,8 +137,8 @@ def build_site_details(
     warm_ups: Mapping[str, float],
     now: int,
     span: Span = "hour",
-    pauses: Sequence[EntryRow] = (),
-) -> SiteAnswer | None:
+    pauses: Sequence[RuleRow] = (),
+) -> SiteDetails | None:
     """Return the details of a site, or ``None`` if it has had no mail.
 
     Args:
@@ -159,7 +159,7 @@ def build_site_details(
         **(dict.fromkeys(last_hour_counts) if is_untracked else last_hour_counts),
         "first_try": row.first_try,
     }
-    return SiteAnswer(
+    return SiteDetails(
         headline=_build_headline(row, backlog, figures, limits, now, is_paused=bool(pauses)),
         row=row,
         rates=build_rates(counts, state, now, ("delivered", "deferred", "failed", "held"), span, site),

@@ -40,3 +40,11 @@ def test_openapi_document_covers_auth_errors_and_inject_body(client: TestClient)
     assert schemas["MessageRow"]["properties"]["for_whoever_asks"]["deprecated"]
     assert "reverse_dns" in schemas["AddressRow"]["properties"]
     assert client.get("/api").status_code == 200
+
+
+def test_renamed_schemas_keep_their_former_names(client: TestClient) -> None:
+    schemas = client.get("/api/v1/openapi.json").json()["components"]["schemas"]
+    for former_name, name in (("Now", "Dashboard"), ("Station", "PipelineStage"), ("Concern", "Alert")):
+        assert schemas[former_name]["properties"] == schemas[name]["properties"]
+        assert schemas[former_name]["deprecated"]
+        assert "deprecated" not in schemas[name]
