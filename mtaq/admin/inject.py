@@ -16,6 +16,7 @@ from mtaq.config import Settings
 from mtaq.deliver.attempt_result import HostFailure
 from mtaq.deliver.claimed import validate_result_queues
 from mtaq.deliver.intake import parse_envelope
+from mtaq.feedback.outgoing import check_list_name
 from mtaq.model.copies import RECEIVED_STEP, compute_checksum, find_parent_id, format_amqp_id
 from mtaq.model.errors import BadMessage, BrokerUnavailable, StoreError
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
@@ -63,6 +64,8 @@ def prepare_injection(body: bytes, settings: Settings) -> Injection:
         parse_envelope(message, settings.deliver)
     except HostFailure as error:
         raise InvalidEnvelope(error.result.description) from error
+    if settings.feedback.unsubscribe_url and message.properties.get("list") is not None:
+        check_list_name(message.properties["list"])
     check_template(message, now=utc_now())
     copy_id = new_message_id(settings)
     message_id = message.message_id or copy_id

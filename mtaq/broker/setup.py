@@ -101,6 +101,13 @@ def archive_queues(settings: Settings) -> list[str]:
     return [archive.queue for archive in archives if archive is not None and archive.queue is not None]
 
 
+async def declare_named_queue(settings: Settings, broker: Broker, queue: str) -> None:
+    """Declare a queue that a message names in its ``queues`` property."""
+    is_created = await broker.declare([QueueSpec(name=queue, dead_letter_to=settings.queues.rabbitmq_dead)])
+    if is_created and not is_embedded(settings):
+        await asyncio.sleep(POST_DECLARE_DELAY_S)
+
+
 async def prepare_queues(settings: Settings, events: EventLog) -> None:
     """Declare and verify the topology, waiting indefinitely for the broker.
 

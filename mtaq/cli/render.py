@@ -27,7 +27,7 @@ from mtaq.runtime.loop import run_in_loop
 from mtaq.smtp.data import normalize_line_endings
 from mtaq.store.content import open_message_store
 from mtaq.telemetry.events import EventLog, open_sink
-from mtaq.templating.render import render_message
+from mtaq.templating.render import add_sample_link, render_message
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
@@ -43,7 +43,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 def _render(args: argparse.Namespace) -> int:
     body = read_message(args.file, "render")
     try:
-        message = decode_outbox(body)
+        message = add_sample_link(decode_outbox(body))
         if needs_store(message):
             content = run_in_loop(_load_full_content(message, load_or_exit(args)))
         else:

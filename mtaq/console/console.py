@@ -101,6 +101,7 @@ MIN_RELOAD_INTERVAL_S = 0.05
 REFRESH_INTERVAL_S = 2.0
 #: How often to look for DKIM and PTR records that are due for a check.
 DNS_POLL_INTERVAL_S = 1.0
+COMPLAINT_INTERVAL_S = 120.0
 #: How long the summary of dead letters is cached.
 DEAD_LETTER_CACHE_S = 30.0
 QUERY_TIMEOUT_S = 10.0
@@ -188,6 +189,8 @@ class Console:
         self._state.quotas.start()
         self.pace.every(REFRESH_INTERVAL_S, self._refresh)
         self.pace.every(DNS_POLL_INTERVAL_S, self.identity.refresh)
+        if self.settings_now.feedback.feedback_address:
+            self.pace.every(COMPLAINT_INTERVAL_S, lambda: self.report("feedback"), delay_s=5, ignore=(TimeoutError,))
         DepartureWatcher(self._state, self.message_queries).start(self.pace)
         for job in self._state.queues.run, self._live_streams.run, self._chart_store.run, *self.jobs:
             self._tasks.keep_running(job)
@@ -350,7 +353,10 @@ class Console:
     async def report(self, type_name: str) -> ReportAnswer:
         """Build a report. *type_name* must be a key of ``REPORTS``."""
         now = utc_now()
-        return await self.message_queries.run(lambda index: REPORTS[type_name](index, now))
+        report = await self.message_queries.run(lambda index: REPORTS[type_name](index, now))
+        if type_name == "feedback":
+            self._state.complaints = report.headline
+        return report
 
     async def settings(self) -> SettingList:
         """Return all configuration keys with their values and origins."""

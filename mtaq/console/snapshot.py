@@ -12,6 +12,7 @@ from mtaq.config import Settings
 from mtaq.console.health.expiry import ResourceMonitor
 from mtaq.console.mail.history_reader import HistoryReader
 from mtaq.console.queues.monitor import QueueMonitor
+from mtaq.console.schemas import Headline
 from mtaq.console.stats.limits import SharedCounters, reopen_if_replaced
 from mtaq.console.stats.traffic import SILENT_AFTER_S, ProcessStatus, TrafficStats
 from mtaq.localdb.quotas import QuotaStore
@@ -31,6 +32,7 @@ class ConsoleState:
         database: The cluster's database; ``None`` on a single host.
         rules: Rules by type, refreshed every few seconds.
         site_ranking: The time and result of the last ``sites.rank_sites``.
+        complaints: The headline of the latest feedback report.
         settings_in_force: The settings including the relay's reloads; ``None`` before the first health check.
     """
 
@@ -42,6 +44,7 @@ class ConsoleState:
     database: SharedDatabase | None = None
     rules: Mapping[str, Sequence[Rule]] = field(default_factory=dict)
     site_ranking: tuple[int, list[str]] = (0, [])
+    complaints: Headline | None = None
     settings_in_force: Settings | None = None
     _gauges: SharedCounters | None = None
 

@@ -44,6 +44,7 @@ from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.stored_body import BodyLoader, StoredPreparation
 from mtaq.deliver.tls.policy import TlsPolicies, TlsRequirement
 from mtaq.feedback.outgoing import OutgoingFeedback
+from mtaq.feedback.tokens import mask_return_paths
 from mtaq.mime.fold import shorten_long_lines
 from mtaq.model.errors import BadMessage, ClaimConflict, OutOfFiles, StoreError
 from mtaq.model.message import OutboxMessage
@@ -281,6 +282,8 @@ class AttemptRunner:
             if result.state == "bind" and not (sources.is_mandatory and self._knows_all_ip_owners()):
                 # A misconfigured or temporarily missing source IP must not bounce all mail.
                 result = replace(result, final=False, status="4.3.5")
+            if feedback is not None:
+                result = replace(result, description=mask_return_paths(result.description))
             return replace(result, site=site)
         except HostFailure as failure:
             return replace(failure.result, site=context.site)

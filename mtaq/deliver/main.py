@@ -12,7 +12,7 @@ from typing import Any
 
 from mtaq.broker.health import BrokerHealth, connect_with_retry
 from mtaq.broker.port import Broker
-from mtaq.broker.setup import POST_DECLARE_DELAY_S, create_broker, is_embedded
+from mtaq.broker.setup import create_broker, declare_named_queue
 from mtaq.cluster.database import is_clustered
 from mtaq.cluster.idempotency import SharedIdempotencyKeys
 from mtaq.cluster.shares.local import LocalShares
@@ -39,7 +39,7 @@ from mtaq.feedback.service import PRUNE_INTERVAL_S, FeedbackService
 from mtaq.localdb.claims import Claims
 from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.localdb.journal import Journal
-from mtaq.model.queue_message import BrokerState, QueueSpec
+from mtaq.model.queue_message import BrokerState
 from mtaq.model.times import utc_now
 from mtaq.net.addresses import is_local_ip, is_private, list_host_ips, local_networks
 from mtaq.net.slots import open_slots
@@ -173,7 +173,7 @@ class DeliveryWorker:
             ),
             events=self._events,
             new_dns_lookup=partial(resolver.bounded_lookup, timeout_s=ARC_LOOKUP_TIMEOUT_S),
-            declare=self._declare_queue if queues.rabbitmq_declare else None,
+            declare=partial(declare_named_queue, settings, self._broker) if queues.rabbitmq_declare else None,
             hosts=hosts,
             feedback=await self._start_feedback() if settings.feedback.is_enabled else None,
             refresh_tokens=RefreshTokenStore(settings.database_address),
@@ -283,14 +283,6 @@ class DeliveryWorker:
             self._events.write(JOURNAL_RESTORED)
         else:
             self._events.write(JOURNAL_LOST, reason=reason)
-
-    async def _declare_queue(self, queue: str) -> None:
-        """Declare a queue named by a message."""
-        created_flags = await self._broker.declare(
-            [QueueSpec(name=queue, dead_letter_to=self._settings.queues.rabbitmq_dead)]
-        )
-        if created_flags and not is_embedded(self._settings):
-            await asyncio.sleep(POST_DECLARE_DELAY_S)
 
     def _ehlo_name(self, source: str | None) -> str:
         configured_name = source and self._hostnames.configured_name(source)

@@ -45,10 +45,16 @@ def classify_report(report: Report | None, address: str = "") -> Feedback:
     entries = [entry for entry in entries if address in _list_addresses(entry)] or entries
     if not entries:
         return Feedback("other", f"a report of the type {report.type}")
-    return _classify_recipient(next((entry for entry in entries if entry.get("action") == "failed"), entries[0]))
+    # Prefer a failure, and the recipient's own to that of an address that it forwards to.
+    entry = min(entries, key=lambda entry: (entry.get("action") != "failed", _is_forwarded(entry, address)))
+    return _classify_recipient(entry, address)
 
 
-def _classify_recipient(entry: Mapping[str, str]) -> Feedback:
+def _is_forwarded(entry: Mapping[str, str], address: str) -> bool:
+    return entry.get("final-recipient", address).lower() != address
+
+
+def _classify_recipient(entry: Mapping[str, str], address: str) -> Feedback:
     match = _SMTP_DIAGNOSTIC.fullmatch(entry.get("diagnostic-code", ""))
     assert match is not None
     status_match = _STATUS.match(entry.get("status", ""))
@@ -63,6 +69,7 @@ def _classify_recipient(entry: Mapping[str, str]) -> Feedback:
         return Feedback("other", "a DSN that does not say what happened")
     is_expired = (code or 500) < 500 or any(map(_EXPIRED_STATUS.match, (status or "", entry.get("status", ""))))
     category = categorize_reply(code or (450 if is_expired else 554), status, text)
-    if is_expired and category in RECIPIENT_CATEGORIES:  # only a permanent error proves that
+    # Only a permanent error proves that, and an alias with one dead target may have others.
+    if category in RECIPIENT_CATEGORIES and (is_expired or (address and _is_forwarded(entry, address))):
         category = "other"
     return Feedback("bounce", text or "the bounce gives no reason", code, status, category)

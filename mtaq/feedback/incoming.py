@@ -15,9 +15,10 @@ from typing import Any
 import orjson
 
 from mtaq.feedback.classify import classify_report, list_reported_recipients
-from mtaq.feedback.records import Feedback, SentMail
+from mtaq.feedback.records import SentMail
 from mtaq.feedback.service import FeedbackService
-from mtaq.feedback.tokens import HEADER_NAME, TOKEN_PATTERN
+from mtaq.feedback.tokens import HEADER_NAME, TOKEN_PATTERN, mask_return_paths, mask_token
+from mtaq.mime.headers import body_start
 from mtaq.model.address import Address
 from mtaq.model.codec import encode_content
 from mtaq.model.copies import compute_checksum, derive_copy_id, format_amqp_id
@@ -71,11 +72,14 @@ class IncomingFeedback:
         if report and report.type == "dsn" and not is_returned and mail.address not in list_reported_recipients(report):
             return None
         feedback = classify_report(report, mail.address)
-        if feedback.category in RECIPIENT_CATEGORIES and not mail.is_trusted:
-            # The sender learns the token from any reply that is passed on, and scripts suppress for these categories.
+        feedback = feedback._replace(description=mask_return_paths(feedback.description))
+        if feedback.category in RECIPIENT_CATEGORIES and not mail.is_trusted:  # scripts suppress for these categories
             feedback = feedback._replace(category="other")
-        follow_ups = _forward(content, mail, feedback) if is_returned and (not report or report.type != "arf") else []
-        is_new = await self._service.handle(token, mail, feedback, follow_ups)
+        is_for_sender = is_returned and (report is None or report.type != "arf")
+        if is_for_sender and mail.dsn_queue is not None and _NOTIFY_CONDITIONS[feedback.type] in mail.notify:
+            message = await asyncio.to_thread(self._build_forward, content, mail, token)
+            await self._service.pass_on(token, mail.dsn_queue, message)
+        is_new = await self._service.handle(token, mail, feedback)
         details = {"properties": mail.properties, "verified": True, "feedback": feedback.type, "duplicate": not is_new}
         return mail.describe() | details
 
@@ -87,35 +91,37 @@ class IncomingFeedback:
         tokens = (match[1].decode() for text in texts for match in self._find_tokens(text.lower()))
         return next(filter(self._service.tokens.is_valid, islice(tokens, _MAX_CANDIDATES)), "")
 
+    def _build_forward(self, content: bytes, mail: SentMail, token: str) -> QueueMessage:
+        """Return the message that passes a bounce or automatic reply on to the original sender.
+
+        The sender must not learn the token, or it could forge a complaint that suppresses the recipient for everyone.
+        """
+        if len(content) > MAX_FORWARDED_BYTES:
+            content = content[: content.rfind(b"\n", 0, MAX_FORWARDED_BYTES) + 1]
+        content = mask_token(content, token)
+        header_bytes = body_start(content)
+        header, body = content[:header_bytes], content[header_bytes:]
+        if re.search(rb"(?im)^dkim-signature:", header):  # masking breaks it, so the author's domain would fail DMARC
+            author = "X-Original-From" if re.search(rb"(?im)^reply-to:", header) else "Reply-To"
+            header = re.sub(rb"(?im)^from:", f"From: MAILER-DAEMON@{self._domain}\r\n{author}:".encode(), header)
+        name, text = encode_content(header + body)
+        copy_id = derive_copy_id(mail.copy_id, body)  # the same for a repeated message, whose trace headers differ
+        properties = {
+            "message-id": copy_id,
+            "envelope": "",
+            "recipient": mail.envelope,
+            "dsn": {"notify": "NEVER"},
+            "connection": {"trusted": False},  # or it could be signed with our DKIM keys
+            name: text,
+        }
+        return QueueMessage(
+            body=orjson.dumps(properties),
+            type=DSN_TYPE,
+            correlation_id=copy_id,
+            publish_id=format_amqp_id(copy_id, compute_checksum(properties), mail.copy_id),
+            headers={REDELIVERED_HEADER: True},
+        )
+
 
 def _get_token(address: Address) -> str:
     return address.local_part.lower().partition("+")[2]
-
-
-def _forward(content: bytes, mail: SentMail, feedback: Feedback) -> list[tuple[str, QueueMessage]]:
-    """Return the queue and the message that pass a bounce or automatic reply on to the original sender, if it wants it.
-
-    The content is unchanged, so that its DKIM signature stays valid.
-    """
-    if mail.dsn_queue is None or _NOTIFY_CONDITIONS[feedback.type] not in mail.notify:
-        return []
-    if len(content) > MAX_FORWARDED_BYTES:
-        content = content[: content.rfind(b"\n", 0, MAX_FORWARDED_BYTES) + 1]
-    name, text = encode_content(content)
-    copy_id = derive_copy_id(mail.copy_id, feedback.type.encode())  # the same after a crash
-    properties = {
-        "message-id": copy_id,
-        "envelope": "",
-        "recipient": mail.envelope,
-        "dsn": {"notify": "NEVER"},
-        "connection": {"trusted": False},  # or it could be signed with our DKIM keys
-        name: text,
-    }
-    message = QueueMessage(
-        body=orjson.dumps(properties),
-        type=DSN_TYPE,
-        correlation_id=copy_id,
-        publish_id=format_amqp_id(copy_id, compute_checksum(properties), mail.copy_id),
-        headers={REDELIVERED_HEADER: True},
-    )
-    return [(mail.dsn_queue, message)]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -10,8 +9,7 @@ from typing import Any
 
 import orjson
 
-from mtaq.client.results import KNOWN_PROPERTIES
-from mtaq.feedback.records import Feedback, SentMail
+from mtaq.feedback.records import Feedback, SentMail, select_custom_properties
 from mtaq.feedback.service import FeedbackService
 from mtaq.feedback.tokens import HEADER_NAME, UnsubscribeLink
 from mtaq.mime.edit import edit_headers
@@ -20,16 +18,13 @@ from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.grammar import parse_mailbox
-from mtaq.state.database import StateUnavailable
 from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.rewrite import rewrite
+from mtaq.state.rules.rewrite import RewriteResult, rewrite
 from mtaq.state.values import normalize_address
 from mtaq.templating.render import add_link_variable
 
 #: With these limits, the link fits in a header line.
 MAX_LIST_NAME_BYTES, MAX_LINK_MESSAGE_ID_BYTES = 100, 100
-#: Larger custom properties are not recorded.
-MAX_PROPERTIES_BYTES = 16_384
 
 _UNSUBSCRIBE_HEADER = re.compile(rb"^list-unsubscribe[ \t]*:(.*(?:\n[ \t].*)*)", re.IGNORECASE | re.MULTILINE)
 _MAILTO_URI = re.compile(rb"<mailto:[!-;=?-~]{1,900}>", re.IGNORECASE)
@@ -84,14 +79,10 @@ class OutgoingFeedback:
             return transaction
         mail = self._describe(message)
         token = self._service.tokens.create(mail.copy_id, mail.address)
-        try:
-            await self._service.record(token, mail)
-        except StateUnavailable:
-            return transaction
-        if feedback_address is None:
+        if not await self._service.record(token, mail) or feedback_address is None:
             return transaction
         sender = transaction.reverse_path
-        if sender is not None and not keeps_sender:
+        if sender is not None and not keeps_sender and self._rewrite(message).envelope == message.envelope:
             sender = parse_mailbox(feedback_address.replace("@", f"+{token}@"), strict=False, smtputf8=False)
         content = f"{HEADER_NAME}: {token}\r\n".encode() + transaction.content
         return replace(transaction, reverse_path=sender, content=content, copies=1)
@@ -99,12 +90,10 @@ class OutgoingFeedback:
     async def suppress_bad_mailbox(self, message: OutboxMessage, reply: str) -> None:
         """Suppress the recipient of a message that was rejected with *reply*, if ``feedback-suppress`` is on."""
         if self._options.feedback_suppress:
-            with contextlib.suppress(StateUnavailable):  # the next message will bounce too
-                await self._service.suppress(self._describe(message), Feedback("bounce", reply))
+            self._service.suppress_in_background(self._describe(message), Feedback("bounce", reply))
 
     def _describe(self, message: OutboxMessage) -> SentMail:
         settings, properties = self._service.settings, message.properties
-        custom = {name: value for name, value in properties.items() if name not in KNOWN_PROPERTIES}
         return SentMail(
             message_id=message.message_id,
             copy_id=message.copy_id,
@@ -113,7 +102,7 @@ class OutgoingFeedback:
             envelope=message.envelope,
             attempt=message.attempts + 1,
             tags=list(message.tags),
-            properties=custom if len(orjson.dumps(custom)) <= MAX_PROPERTIES_BYTES else {},
+            properties=select_custom_properties(properties),
             queues=dict(message.queues),
             dsn_queue=message.queues.get("dsn", settings.dsn_queue if self._may_bounce(properties) else None),
             notify=list(message.dsn.notify or settings.deliver.dsn_notify),
@@ -122,8 +111,7 @@ class OutgoingFeedback:
 
     def _find_address(self, message: OutboxMessage) -> str:
         """Return the address that the suppression list is checked for."""
-        rewritten = rewrite(self._rules, message.envelope, message.recipient, tags=message.tags)
-        recipient = message.recipient if rewritten is None else rewritten.recipient
+        recipient = self._rewrite(message).recipient
         try:
             return normalize_address(parse_mailbox(recipient, strict=False, smtputf8=True))
         except ValueError:  # the attempt will fail
@@ -131,22 +119,26 @@ class OutgoingFeedback:
 
     def _find_property(self, message: OutboxMessage, name: str) -> Any:
         """Return a property as the rewrite rules leave it, which is what the suppression list is checked for."""
-        rewritten = rewrite(self._rules, message.envelope, message.recipient, tags=message.tags)
-        changes = {} if rewritten is None else rewritten.properties
-        return changes.get(name, message.properties.get(name))
+        return self._rewrite(message).properties.get(name, message.properties.get(name))
+
+    def _rewrite(self, message: OutboxMessage) -> RewriteResult | OutboxMessage:
+        return rewrite(self._rules, message.envelope, message.recipient, tags=message.tags) or message
 
     def _build_link(self, message: OutboxMessage, message_id: str) -> str | None:
         url, list_name = self._options.unsubscribe_url, self._find_property(message, "list")
         if url is None or list_name is None:
             return None
-        if not (isinstance(list_name, str) and list_name.isprintable()) or not (
-            0 < len(list_name.encode()) <= MAX_LIST_NAME_BYTES
-        ):
-            raise BadMessage(f"list: expected a name of 1 to {MAX_LIST_NAME_BYTES} bytes without control characters")
+        check_list_name(list_name)
         if len(orjson.dumps(message_id)) > MAX_LINK_MESSAGE_ID_BYTES:
             message_id = ""
         subscription = UnsubscribeLink(self._find_address(message), list_name, message_id, message.copy_id)
-        return f"{url}/{self._service.tokens.encode_link(subscription)}"
+        return f"{url}/{self._service.tokens.encrypt('link', [*subscription])}"
+
+
+def check_list_name(name: object) -> None:
+    """Raise ``BadMessage`` unless *name* is valid as the ``list`` property."""
+    if not (isinstance(name, str) and name.isprintable() and 0 < len(name.encode()) <= MAX_LIST_NAME_BYTES):
+        raise BadMessage(f"list: expected a name of 1 to {MAX_LIST_NAME_BYTES} bytes without control characters")
 
 
 def _is_false(value: object) -> bool:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal, NamedTuple
 
 import orjson
 
+from mtaq.client.results import KNOWN_PROPERTIES
 from mtaq.model.queue_message import OUTCOME_HEADER, RESULT_TYPE, QueueMessage
 from mtaq.model.times import format_time
 
@@ -48,6 +50,12 @@ class SentMail:
     def describe(self) -> dict[str, Any]:
         """Return the JSON properties that identify this copy."""
         return {"message-id": self.message_id, "copy-id": self.copy_id, "recipient": self.recipient, "tags": self.tags}
+
+
+def select_custom_properties(properties: Mapping[str, Any], max_bytes: int = 16_384) -> dict[str, Any]:
+    """Return a message's custom properties, or none if they exceed *max_bytes* as JSON."""
+    custom = {name: value for name, value in properties.items() if name not in KNOWN_PROPERTIES}
+    return custom if custom and len(orjson.dumps(custom)) <= max_bytes else {}
 
 
 class Feedback(NamedTuple):

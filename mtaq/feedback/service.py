@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from datetime import datetime
 from typing import TypeVar
@@ -16,10 +17,11 @@ from typing import TypeVar
 import orjson
 
 from mtaq.broker.port import Broker
+from mtaq.broker.setup import declare_named_queue
 from mtaq.config import Settings
 from mtaq.feedback.records import RESULT_TYPES, Feedback, SentMail, build_result
 from mtaq.feedback.tokens import Tokens
-from mtaq.model.errors import BrokerError, UnconfirmedPublish
+from mtaq.model.errors import BrokerError, TopologyMismatch, UnconfirmedPublish
 from mtaq.model.queue_message import QueueMessage
 from mtaq.state.blocking import run_in_thread
 from mtaq.state.database import StateUnavailable
@@ -37,12 +39,16 @@ from mtaq.telemetry.event_types import (
 )
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter
+from mtaq.telemetry.tasks import BackgroundTasks
 
 T = TypeVar("T")
 
 CALL_TIMEOUT_S = 10.0
 #: After a database error, calls fail at once for this long.
 OUTAGE_PAUSE_S = 2.0
+#: Mail waits this long for its record. After that, no mail waits until a write is fast again, or for the quiet time.
+RECORD_TIMEOUT_S, FAST_WRITE_S, QUIET_S = 3.0, 1.0, 30.0
+SUPPRESS_RETRY_S = 30.0
 PUBLISH_TIMEOUT_S = 15.0
 PRUNE_INTERVAL_S = 600.0
 #: How long to wait for another process that is publishing the same feedback.
@@ -50,6 +56,8 @@ CLAIM_POLL_S, MAX_CLAIM_POLLS = 0.2, 25
 #: How long published feedback is remembered. Unsubscribe links outlive ``feedback-age``.
 PUBLISHED_TTL_S = 2 * 366 * 86_400
 MAX_REASON_CHARS = 400
+#: How many bounces and replies to one copy are passed on to its sender.
+MAX_PASSED_ON = 50
 
 FEEDBACK = counter("mtaq_feedback", "Verified late bounces, complaints and unsubscribes.", ("type",))
 _EVENTS = {"bounce": FEEDBACK_BOUNCE, "complaint": FEEDBACK_COMPLAINT, "unsubscribe": FEEDBACK_UNSUBSCRIBE}
@@ -71,10 +79,11 @@ class FeedbackService:
         self.clock = clock
         self._broker = broker
         self._store = FeedbackStore(settings.database_address)
-        self._lock = asyncio.Lock()
-        self._paused_until = 0.0
+        self._lock, self._suppress_lock = asyncio.Lock(), asyncio.Lock()
+        self._paused_until = self._slow_until = 0.0
+        self._tasks = BackgroundTasks(events)
         self._batch: dict[str, str] = {}
-        self._batch_task: asyncio.Task[None] | None = None
+        self._batch_task: asyncio.Task[bool] | None = None
 
     async def start(self) -> None:
         """Load or generate the secret, waiting indefinitely for the database, if any feedback feature is on."""
@@ -85,10 +94,12 @@ class FeedbackService:
             await asyncio.sleep(OUTAGE_PAUSE_S)
 
     async def close(self) -> None:
-        """Close the database."""
+        """Give the pending writes a moment to finish, and close the database."""
         if self.settings.feedback.is_enabled:
-            with contextlib.suppress(StateUnavailable):
-                await self._call(FeedbackStore.close)
+            with contextlib.suppress(StateUnavailable, TimeoutError):
+                async with self._tasks, asyncio.timeout(RECORD_TIMEOUT_S):
+                    await self._tasks.wait()
+                    await self._call(FeedbackStore.close)
 
     async def prune(self) -> None:
         """Delete expired entries."""
@@ -96,18 +107,32 @@ class FeedbackService:
             while await self._call(lambda store: store.prune(self._now_s())):  # noqa: ASYNC110 - lets other writers in
                 await asyncio.sleep(0.1)
 
-    async def record(self, token: str, mail: SentMail) -> None:
-        """Durably record a copy before it is sent. Concurrent calls share a transaction."""
+    async def record(self, token: str, mail: SentMail) -> bool:
+        """Durably record a copy; return false if the database fails or is slow. Concurrent calls share a write."""
         self._batch[token] = orjson.dumps(mail).decode()
         if self._batch_task is None:
-            self._batch_task = asyncio.create_task(self._write_batch())
-        await asyncio.shield(self._batch_task)
+            self._batch_task = self._tasks.start(self._write_batch())
+        task = self._batch_task
+        if time.monotonic() >= self._slow_until:
+            await asyncio.wait([task], timeout=RECORD_TIMEOUT_S)
+        if not task.done():
+            if time.monotonic() >= self._slow_until:
+                self.events.write(FEEDBACK_UNAVAILABLE, reason=f"no response within {RECORD_TIMEOUT_S:g} s")
+            self._slow_until = time.monotonic() + QUIET_S
+        return task.done() and task.result()
 
-    async def _write_batch(self) -> None:
+    async def _write_batch(self) -> bool:
+        started_at = time.monotonic()
         async with self._lock:  # the batch grows until the previous one is written
             batch, self._batch, self._batch_task = self._batch, {}, None
             expires_at = self._now_s() + self.settings.feedback.feedback_age
-            await self._run(lambda store: store.put(batch, expires_at))
+            try:
+                await self._run(lambda store: store.put(batch, expires_at))
+            except StateUnavailable:
+                return False
+        if time.monotonic() - started_at < FAST_WRITE_S:
+            self._slow_until = 0.0
+        return True
 
     async def find(self, token: str) -> SentMail | None:
         """Return the copy that has *token*, or ``None`` if its record has expired."""
@@ -129,33 +154,60 @@ class FeedbackService:
             self.events.write(FEEDBACK_SUPPRESSED, **fields)
         return True
 
-    async def handle(
-        self, token: str, mail: SentMail, feedback: Feedback, follow_ups: Sequence[tuple[str, QueueMessage]] = ()
-    ) -> bool:
-        """Act on verified feedback and publish *follow_ups*, unless this copy has had feedback of the type before.
+    def suppress_in_background(self, mail: SentMail, feedback: Feedback) -> None:
+        """Like ``suppress``, but return at once, and keep trying during an outage."""
 
-        Returns whether the feedback was new.
+        async def suppress() -> bool:
+            async with self._suppress_lock:  # one at a time, so that records do not queue behind a burst
+                while True:
+                    with contextlib.suppress(StateUnavailable):
+                        return await self.suppress(mail, feedback)
+                    await asyncio.sleep(SUPPRESS_RETRY_S)
+
+        self._tasks.start(suppress())
+
+    async def handle(self, token: str, mail: SentMail, feedback: Feedback) -> bool:
+        """Act on verified feedback, unless this copy has had feedback of the type before; return whether it was new.
 
         Raises:
             BrokerError: It was not published; the client must try again.
         """
-        key = f"{token} {feedback.type}"
-        if not await self._claim(key):
-            return False
+        async with self._once(f"{token} {feedback.type}") as is_new:
+            if is_new:
+                is_suppressible = feedback.category == "bad-mailbox" or feedback.type == "complaint"
+                # A complaint about forwarded mail is not about us.
+                if is_suppressible and mail.is_trusted and self.settings.feedback.feedback_suppress:
+                    await self.suppress(mail, feedback)
+                for queue, message in self._build_results(mail, feedback):
+                    await self._publish(queue, message)
+                self._log(mail, feedback)
+        return is_new
+
+    async def pass_on(self, token: str, queue: str, message: QueueMessage) -> None:
+        """Publish a message for a copy's sender, once per correlation ID. Raises the same errors as ``handle``."""
+        count_key = f"{token} count"
+        count = int(await self._call(lambda store: store.get(count_key, self._now_s())) or 0)
+        if count < MAX_PASSED_ON:
+            async with self._once(f"{token} {message.correlation_id}") as is_new:
+                if is_new:
+                    await self._publish(queue, message)
+                    await self._remember(count_key, str(count + 1))
+
+    @contextlib.asynccontextmanager
+    async def _once(self, key: str) -> AsyncIterator[bool]:
+        """Yield whether this is the first time for *key*. A block that fails does not count."""
+        is_new = await self._claim(key)
         try:
-            is_suppressible = feedback.category == "bad-mailbox" or feedback.type == "complaint"
-            # Forwarded mail exposes the token to its sender, and a complaint about it is not about us.
-            if is_suppressible and mail.is_trusted and self.settings.feedback.feedback_suppress:
-                await self.suppress(mail, feedback)
-            for queue, message in (*follow_ups, *self._build_results(mail, feedback)):
-                await self._publish(queue, message)
+            yield is_new
         except (BrokerError, StateUnavailable):
             await self._call(lambda store: store.put({key: "claimed"}, 0))
             raise
-        self._log(mail, feedback)
-        with contextlib.suppress(StateUnavailable):  # failing now would only repeat the result
-            await self._call(lambda store: store.put({key: "published"}, self._now_s() + PUBLISHED_TTL_S))
-        return True
+        if is_new:
+            await self._remember(key, "published")
+
+    async def _remember(self, key: str, value: str) -> None:
+        with contextlib.suppress(StateUnavailable):  # failing now would only repeat the message
+            await self._call(lambda store: store.put({key: value}, self._now_s() + PUBLISHED_TTL_S))
 
     async def _claim(self, key: str) -> bool:
         for _ in range(MAX_CLAIM_POLLS):
@@ -175,8 +227,14 @@ class FeedbackService:
 
     async def _publish(self, queue: str, message: QueueMessage) -> None:
         try:
-            await self._broker.publish(queue, message, timeout_s=PUBLISH_TIMEOUT_S)
-        except UnconfirmedPublish as error:  # the queue that the message named may be long gone
+            try:
+                await self._broker.publish(queue, message, timeout_s=PUBLISH_TIMEOUT_S)
+            except UnconfirmedPublish:
+                if not self.settings.queues.rabbitmq_declare:
+                    raise
+                await declare_named_queue(self.settings, self._broker, queue)
+                await self._broker.publish(queue, message, timeout_s=PUBLISH_TIMEOUT_S)
+        except (UnconfirmedPublish, TopologyMismatch) as error:
             reason = f"feedback, but queue {queue} rejected it: {error}"[:MAX_REASON_CHARS]
             dead_letter = replace(message, headers={**message.headers, "reason": reason})
             await self._broker.publish(self.settings.queues.rabbitmq_dead, dead_letter, timeout_s=PUBLISH_TIMEOUT_S)

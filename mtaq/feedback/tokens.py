@@ -10,7 +10,8 @@ from __future__ import annotations
 import base64
 import hmac
 import re
-from typing import NamedTuple
+from itertools import product
+from typing import Any, Literal, NamedTuple
 
 import orjson
 from cryptography.exceptions import InvalidTag
@@ -21,6 +22,10 @@ HEADER_NAME = "X-Mtaq-Feedback"
 _DIGEST_LENGTH, _SIGNATURE_LENGTH = 20, 16
 TOKEN_PATTERN = f"[a-z2-7]{{{_DIGEST_LENGTH + _SIGNATURE_LENGTH}}}"
 
+Purpose = Literal["link", "properties"]
+
+_LINE_BREAK = r"(?:=?\r?\n[ \t]*+)?"
+_RETURN_PATH_TOKEN = re.compile(rf"(?<=\+){TOKEN_PATTERN}(?=@)", re.IGNORECASE)
 _is_token = re.compile(TOKEN_PATTERN).fullmatch
 
 
@@ -50,24 +55,39 @@ class Tokens:
         signature = self._sign(f"token {token[:_DIGEST_LENGTH]}")[:_SIGNATURE_LENGTH]
         return _is_token(token) is not None and hmac.compare_digest(signature, token[_DIGEST_LENGTH:])
 
-    def encode_link(self, subscription: UnsubscribeLink) -> str:
-        """Return the last segment of an unsubscribe URL."""
-        return _encode_base64(self._cipher.encrypt(orjson.dumps([*subscription]), None))
+    def encrypt(self, purpose: Purpose, value: object) -> str:
+        """Return a JSON value as URL-safe text."""
+        return _encode_base64(self._cipher.encrypt(orjson.dumps(value), [purpose.encode()]))
 
-    def decode_link(self, token: str) -> UnsubscribeLink | None:
-        """Reverse ``encode_link``; return ``None`` if the token is forged or altered."""
+    def decrypt(self, purpose: Purpose, token: str) -> Any:
+        """Reverse ``encrypt``; return ``None`` if the token is forged, altered or for another purpose."""
         try:
             data = base64.urlsafe_b64decode(token + "==")
             # The decoder ignores stray characters and padding bits.
-            plaintext = self._cipher.decrypt(data, None) if _encode_base64(data) == token else None
+            plaintext = self._cipher.decrypt(data, [purpose.encode()]) if _encode_base64(data) == token else None
         except (ValueError, InvalidTag):
             return None
-        return None if plaintext is None else UnsubscribeLink(*orjson.loads(plaintext))
+        return None if plaintext is None else orjson.loads(plaintext)
 
     def _sign(self, text: str) -> str:
         return (
             base64.b32encode(hmac.digest(self._secret, text.encode(errors="replace"), "sha256")[:15]).decode().lower()
         )
+
+
+def mask_return_paths(text: str) -> str:
+    """Overwrite the tokens of signed return paths in SMTP commands and replies, which a sender may be shown."""
+    return _RETURN_PATH_TOKEN.sub("x" * (_DIGEST_LENGTH + _SIGNATURE_LENGTH), text)
+
+
+def mask_token(content: bytes, token: str) -> bytes:
+    """Overwrite most of each occurrence of a mail token, even if it is wrapped, quoted-printable or base64."""
+    masks = {token: "x" * len(token)}
+    for text, start in product((token, token.upper()), range(3)):  # base64 has three alignments
+        masks[base64.b64encode(text[start : start + 33].encode()).decode()] = base64.b64encode(b"x" * 33).decode()
+    for text, mask in masks.items():
+        content = re.sub(_LINE_BREAK.join(map(re.escape, text)).encode(), mask.encode(), content, flags=re.IGNORECASE)
+    return content
 
 
 def _encode_base64(data: bytes) -> str:

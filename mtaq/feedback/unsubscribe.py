@@ -77,12 +77,13 @@ class UnsubscribeEndpoint:
             return _UNAVAILABLE
 
     async def _answer(self, method: str, link_token: str, client_ip: str) -> ServerResponse:
-        subscription = self._service.tokens.decode_link(link_token)
-        if subscription is None:
+        fields = self._service.tokens.decrypt("link", link_token)
+        if fields is None:
             is_limited = self._is_limited(client_key(client_ip), MAX_INVALID_REQUESTS_PER_CLIENT)
             return _TOO_MANY if is_limited else _NOT_FOUND
         if self._is_limited(f"{method == 'POST'} {link_token}".encode(), MAX_REQUESTS_PER_LINK):
             return _TOO_MANY
+        subscription = UnsubscribeLink(*fields)
         address, list_name = f"<b>{escape(subscription.address)}</b>", f"<b>{escape(subscription.list_name)}</b>"
         if method in ("GET", "HEAD"):
             return _render(HTTPStatus.OK, "Unsubscribe?", f"{address} will get no more mail from {list_name}.", _FORM)

@@ -245,7 +245,7 @@ FEEDBACK_SUPPRESSED = Event(
 FEEDBACK_UNAVAILABLE = Event(
     "feedback.unavailable",
     WARNING,
-    "The database is unavailable. Mail is sent without a token, and incoming feedback gets a temporary error.",
+    "The database is slow or unavailable. Mail is sent without a token, and feedback may get a temporary error.",
     "reason",
 )
 CHECK_UNDECIDED = Event(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import re
 import uuid
@@ -100,18 +101,23 @@ def render_message(
 
 
 def add_link_variable(message: OutboxMessage, link: str) -> OutboxMessage:
-    """Add the unsubscribe link to a message's variables. Without ``data``, it has no variables and stays unchanged."""
-    template = message.template
-    has_data = message.data is not None or (isinstance(template, Mapping) and template.get("data") is not None)
-    return replace(message, data={"unsubscribe_url": link, **(message.data or {})}) if has_data else message
+    """Add the unsubscribe link to a message's variables. Without ``data``, only a ``mime`` that uses it gets any."""
+    template, has_variables = message.template, message.data is not None
+    if not has_variables and isinstance(template, Mapping):
+        with contextlib.suppress(TypeError):  # nested too deeply, which rendering reports
+            has_variables = template.get("data") is not None or b"$unsubscribe_url" in orjson.dumps(template)
+    return replace(message, data={"unsubscribe_url": link, **(message.data or {})}) if has_variables else message
+
+
+def add_sample_link(message: OutboxMessage) -> OutboxMessage:
+    """Give list mail a stand-in for its unsubscribe link, so that it can be checked or previewed before delivery."""
+    return add_link_variable(message, "https://example.invalid/") if "list" in message.properties else message
 
 
 def check_template(message: OutboxMessage, *, now: datetime) -> None:
     """Raise ``BadMessage`` if delivery could not render *message*. Content in the message store is not checked."""
     if message.template is not None and message.key is None:
-        if "list" in message.properties:
-            message = add_link_variable(message, "https://example.invalid/")
-        render_message(message, now=now, fetch=lambda key: b"")
+        render_message(add_sample_link(message), now=now, fetch=lambda key: b"")
 
 
 def _make_message_id_left(message_id: str, message: OutboxMessage) -> str:

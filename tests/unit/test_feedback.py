@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import base64
+import contextlib
+import email
+import quopri
+import sqlite3
 from dataclasses import replace
 from types import SimpleNamespace
 
 import orjson
 import pytest
 
+from mtaq.admin.inject import prepare_injection
 from mtaq.broker.setup import create_broker, required_queues
 from mtaq.config import ConfigErrors, load
 from mtaq.deliver.attempt_result import AttemptResult
@@ -21,7 +27,7 @@ from mtaq.feedback.incoming import IncomingFeedback
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.feedback.records import Feedback, SentMail
 from mtaq.feedback.service import FeedbackService
-from mtaq.feedback.tokens import Tokens
+from mtaq.feedback.tokens import Tokens, mask_token
 from mtaq.model.address import Address
 from mtaq.model.errors import BadMessage, BrokerUnavailable, StoreUnavailable
 from mtaq.model.outbox import decode_outbox
@@ -30,17 +36,20 @@ from mtaq.receive.message import MessageRejected
 from mtaq.receive.reports import ReportReader
 from mtaq.reports import Report
 from mtaq.runtime.logs import open_log
+from mtaq.state.database import StateUnavailable
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.rewrite import RewriteRule, RewriteRules
-from mtaq.templating.render import render_message
+from mtaq.templating.render import add_link_variable, render_message
 
 MAIL = {"envelope": "ada@example.org", "recipient": "ann@example.com", "copy-id": "c.1", "mime": "Subject: x\r\n\r\nx"}
 SENT = SentMail(message_id="m.1", copy_id="c.1", recipient="ann@example.com", address="ann@example.com")
 
 
 @pytest.fixture
-async def broker_and_services(tmp_path):
+async def broker_and_services(tmp_path, monkeypatch):
     """A broker, and the feedback services of two processes."""
+    monkeypatch.setattr("mtaq.feedback.service.RECORD_TIMEOUT_S", 60)
+    monkeypatch.setattr("mtaq.feedback.service.FAST_WRITE_S", 60)
     options = {
         "data-directory": tmp_path, "rabbitmq-address": f"embedded://{tmp_path}/queue", "rabbitmq-results": "results",
         "feedback-address": f"{'b' * 27}@feedback.example.org", "unsubscribe-url": f"https://example.org/{'u' * 130}",
@@ -88,13 +97,21 @@ async def test_rewrite_rule_can_opt_out_and_change_the_list(broker_and_services)
     rule = RewriteRule(created_at=utc_now(), position=1, kind="exact", recipient=SENT.address, properties=changes)
     transaction = await prepare(service, rewrite_rules=[rule], list="old")
     link_token = transaction.content.partition(b">")[0].rpartition(b"/")[2].decode()
-    assert service.tokens.decode_link(link_token).list_name == "new"
+    assert service.tokens.decrypt("link", link_token)[1] == "new"
     assert str(transaction.reverse_path) == MAIL["envelope"]
 
 
-def build_dsn(status, diagnostic):
-    entry = {"final-recipient": SENT.address, "action": "failed", "status": status, "diagnostic-code": diagnostic}
-    return Report("dsn", {"recipients": [entry]})
+async def test_envelope_from_a_rewrite_rule_is_kept(broker_and_services):
+    rule = RewriteRule(
+        created_at=utc_now(), position=1, kind="exact", recipient=SENT.address, new_envelope="verp@example.org"
+    )
+    transaction = await prepare(broker_and_services[1][0], rewrite_rules=[rule])
+    assert (transaction.reverse_path.domain, transaction.content[:15]) == ("example.org", b"X-Mtaq-Feedback")
+
+
+def build_dsn(status, diagnostic, final_recipient=SENT.address):
+    entry = {"final-recipient": final_recipient, "action": "failed", "status": status, "diagnostic-code": diagnostic}
+    return Report("dsn", {"recipients": [entry | {"original-recipient": SENT.address}]})
 
 
 @pytest.mark.parametrize("template", ["<{}>: no such user", "{} does not exist", "<{}>: domain not found"])
@@ -129,6 +146,59 @@ async def test_late_bounce_of_forwarded_mail_cannot_make_a_script_suppress(broke
     assert [result["category"] for result in results] == [category]
 
 
+def test_dead_alias_target_is_not_a_bad_mailbox():
+    target, own = (
+        build_dsn("5.1.1", "smtp; 550 no such user", name) for name in ("bob@example.net", "Ann@example.com")
+    )
+    both = Report("dsn", {"recipients": target.properties["recipients"] + own.properties["recipients"]})
+    categories = [classify_report(report, SENT.address).category for report in (target, own, both)]
+    assert categories == ["other", "bad-mailbox", "bad-mailbox"]
+
+
+async def return_mail(broker, service, messages):
+    """Send (content, report) pairs to a copy's return path; return its token and the content that its sender gets."""
+    token, passed_on = service.tokens.create(SENT.copy_id, SENT.address), []
+    await service.record(token, replace(SENT, envelope="ada@example.org", dsn_queue="undeclared", notify=["FAILURE"]))
+    incoming = IncomingFeedback(service, "bounces@example.org")
+    for content, report in messages:
+        await incoming.handle(content.format(token=token).encode(), report, Address(f"bounces+{token}", "example.org"))
+    await broker.scan("undeclared", lambda message: passed_on.append(orjson.loads(message.body)["mime"]))
+    return token, passed_on
+
+
+async def test_sender_gets_each_distinct_bounce_once_up_to_a_limit(broker_and_services, monkeypatch):
+    monkeypatch.setattr("mtaq.feedback.service.MAX_PASSED_ON", 3)
+    broker, (service, _) = broker_and_services
+    messages = [
+        (f"Received: {number}\r\n\r\n{name}", build_dsn("5.1.1", "smtp; 550 no", f"{name}@example.net"))
+        for number, name in enumerate("aabcd")
+    ]
+    assert [content[-1] for content in (await return_mail(broker, service, messages))[1]] == ["a", "b", "c"]
+    assert (await broker.scan("results", lambda message: None)).seen == 1
+
+
+async def test_signed_reply_is_passed_on_without_its_token_or_a_dmarc_failure(broker_and_services):
+    broker, (service, _) = broker_and_services
+    reply = "DKIM-Signature: v=1\r\nFrom: Ann\r\n <ann@example.com>\r\nTo: bounces+{token}@example.org\r\n\r\nFrom: X"
+    token, [content] = await return_mail(broker, service, [(reply, None)])
+    mail = email.message_from_string(content)
+    assert token not in content
+    assert (mail.get_all("From"), mail.get_payload()) == (["MAILER-DAEMON@example.org"], "From: X")
+    assert "ann@example.com" in mail["Reply-To"]
+
+
+@pytest.mark.parametrize(
+    ("encode", "decode"), [(base64.encodebytes, base64.decodebytes), (quopri.encodestring, quopri.decodestring)]
+)
+def test_token_is_masked_at_any_position_in_encoded_text(encode, decode):
+    token = Tokens(b"secret").create("c.1", SENT.address)
+    for text in (token, token.upper()):
+        for padding in range(76):
+            original = f"{'-' * padding}+{text}@example.org".encode()
+            masked = decode(mask_token(encode(original), token))
+            assert (len(masked), masked.count(b"x" * 33), masked[-12:]) == (len(original), 1, b"@example.org")
+
+
 async def read_message(service, incoming, local_parts, stored=None):
     message = SimpleNamespace(content=b"Subject: x\r\n\r\n", envelope="", stored=stored, transaction_id="t")
     recipients = [SimpleNamespace(address=Address(local_part, "example.org")) for local_part in local_parts]
@@ -137,13 +207,13 @@ async def read_message(service, incoming, local_parts, stored=None):
 
 
 async def test_bounce_is_deferred_if_the_store_cannot_return_its_body(broker_and_services):
-    def fail():
+    def fail(header):
         raise StoreUnavailable("down")
 
     service = broker_and_services[1][0]
     incoming = IncomingFeedback(service, "bounces@example.org")
     with pytest.raises(MessageRejected) as rejection:
-        await read_message(service, incoming, ["bounces"], SimpleNamespace(stream=fail))
+        await read_message(service, incoming, ["bounces"], SimpleNamespace(size_bytes=1, read=fail))
     assert rejection.value.reply.code // 100 == 4
 
 
@@ -166,6 +236,38 @@ async def test_mail_keeps_its_sender_while_the_database_is_unavailable(broker_an
     assert (str(transaction.reverse_path), transaction.content[:17]) == (MAIL["envelope"], b"List-Unsubscribe:")
 
 
+async def test_hung_database_delays_mail_only_once(broker_and_services, tmp_path, monkeypatch):
+    service = broker_and_services[1][0]
+    with contextlib.closing(sqlite3.connect(tmp_path / "mtaq.feedback.db")) as blocker:
+        blocker.execute("BEGIN EXCLUSIVE")
+        with monkeypatch.context() as patch:
+            patch.setattr("mtaq.feedback.service.RECORD_TIMEOUT_S", 0.05)
+            first = await prepare(service)
+        second = asyncio.create_task(prepare(service))
+        await asyncio.sleep(0)
+        assert [str(first.reverse_path), str(second.result().reverse_path)] == [MAIL["envelope"]] * 2
+    async with asyncio.timeout(60):
+        while str((await prepare(service)).reverse_path) == MAIL["envelope"]:
+            await asyncio.sleep(0.05)
+
+
+async def test_suppression_is_retried_in_the_background(broker_and_services, monkeypatch):
+    service, errors = broker_and_services[1][0], [StateUnavailable("down")]
+    suppress = service.suppress
+
+    async def fail_once(*arguments):
+        if errors:
+            raise errors.pop()
+        return await suppress(*arguments)
+
+    monkeypatch.setattr("mtaq.feedback.service.SUPPRESS_RETRY_S", 0)
+    monkeypatch.setattr(service, "suppress", fail_once)
+    service.suppress_in_background(SENT, Feedback("bounce", "no such user"))
+    await service.close()
+    with contextlib.closing(sqlite3.connect(service.settings.database_address.removeprefix("sqlite://"))) as database:
+        assert SENT.address in "".join(database.iterdump())
+
+
 async def test_longest_link_fits_in_a_line_and_replaces_the_old_one(broker_and_services):
     recipient = f"{'a' * 64}@{'.'.join(['b' * 61] * 3)}.com"
     mime = "List-Unsubscribe: <https://old.example>,\r\n <mailto:bye@example.org>\r\n\r\nx"
@@ -179,6 +281,16 @@ async def test_longest_link_fits_in_a_line_and_replaces_the_old_one(broker_and_s
 async def test_invalid_list_name_is_rejected(broker_and_services, name):
     with pytest.raises(BadMessage, match="list"):
         await prepare(broker_and_services[1][0], list=name)
+    settings, body = broker_and_services[1][0].settings, orjson.dumps(MAIL | {"list": name})
+    with pytest.raises(BadMessage, match="list"):
+        prepare_injection(body, settings)
+    prepare_injection(body, replace(settings, feedback=replace(settings.feedback, unsubscribe_url=None)))
+
+
+@pytest.mark.parametrize(("text", "expected"), [("Bye: {$unsubscribe_url}", b"Bye: LINK"), ("{$price}", b"{$price}")])
+def test_message_without_data_is_a_template_only_if_it_uses_the_link(text, expected):
+    message = add_link_variable(decode_outbox(orjson.dumps(MAIL | {"mime": {"text": text}})), "LINK")
+    assert expected in render_message(message, now=utc_now()).content
 
 
 async def test_feedback_is_published_once_despite_an_outage_and_a_race(broker_and_services):

@@ -23,7 +23,7 @@ from mtaq.model.outbox import decode_outbox, encode_outbox
 from mtaq.model.times import utc_now
 from mtaq.state.rule_set import build_live_rules
 from mtaq.state.rules.sender import Account, Permissions, Violation, find_permissions
-from mtaq.templating.render import render_message
+from mtaq.templating.render import add_sample_link, render_message
 
 
 @contextlib.asynccontextmanager
@@ -69,7 +69,7 @@ def _check_message(permissions: Permissions, injection: Injection, settings: Set
         FieldError: The token may not send it.
         BadMessage: The message's template cannot be rendered.
     """
-    message = decode_outbox(injection.queue_message.body)
+    message = add_sample_link(decode_outbox(injection.queue_message.body))
     sender, recipient = parse_envelope(message, settings.deliver)
     _reject(permissions.check_envelope(sender) or permissions.check_properties(message.properties))
     if not permissions.rule.allowed_senders:

@@ -20,7 +20,8 @@ DISK_WARNING_S = 86_400
 
 def check_trends(state: ConsoleState, now: float) -> list[Problem]:
     """Run all trend checks and return their warnings."""
-    return [*_check_site_error_rates(state, now), *_check_connection_limits(state), *_check_disk_growth(state)]
+    checks = _check_connection_limits, _check_disk_growth, _check_complaints
+    return [*_check_site_error_rates(state, now), *(problem for check in checks for problem in check(state))]
 
 
 def _check_site_error_rates(state: ConsoleState, now: float) -> Iterator[Problem]:
@@ -48,6 +49,14 @@ def _check_site_error_rates(state: ConsoleState, now: float) -> Iterator[Problem
                 fix="Check the site's replies, and lower its limits or pause it if necessary.", messages=waiting_count,
                 site=site,
             )  # fmt: skip
+
+
+def _check_complaints(state: ConsoleState) -> Iterator[Problem]:
+    if (headline := state.complaints) is not None and headline.tone in ("later", "lost"):
+        yield Problem(
+            rule="complaints", severity=WARNING, title=headline.text.removesuffix("."), text=headline.more,
+            fix="Send only to recipients who asked for this mail; the Feedback report has the rates per tag.",
+        )  # fmt: skip
 
 
 def _check_connection_limits(state: ConsoleState) -> Iterator[Problem]:

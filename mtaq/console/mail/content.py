@@ -22,7 +22,7 @@ from mtaq.deliver.intake import prepare_content
 from mtaq.model.errors import BadMessage, StoreError
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.times import utc_now
-from mtaq.templating.render import render_message_async
+from mtaq.templating.render import add_sample_link, render_message_async
 
 #: Viewing a message takes several times its size in memory.
 MAX_VIEWED_BYTES = 50 << 20
@@ -38,7 +38,7 @@ async def open_content(loader: ContentLoader, body: bytes) -> AsyncIterator[byte
         FieldError: The message is invalid, or its stored content is lost or unavailable.
     """
     try:
-        message = decode_outbox(body)
+        message = add_sample_link(decode_outbox(body))
         if needs_store(message):
             message = await loader.load(message, "")
         elif message.template is not None:

@@ -15,6 +15,7 @@ from mtaq.console.mail.indexing import REFUSED
 from mtaq.console.mail.status import build_message_row, get_last_change_time
 from mtaq.console.mail.visibility import find_visible_message, is_limited_to_own_mail
 from mtaq.console.schemas import Dialogue, DialogueLine, Headline, MessageStory, StoryStep, TimeSpan, Tone
+from mtaq.feedback.tokens import mask_return_paths
 from mtaq.telemetry.history_files import HistorySearch
 from mtaq.telemetry.lookup import find_unverified_links
 from mtaq.telemetry.message_trace import MessageTrace, TraceStep, build_traces, get_transaction_id
@@ -128,7 +129,12 @@ def find_transcript(id: str, attempt: int, steps: Sequence[TraceStep]) -> Dialog
         return None
     deciding_line_index = _find_deciding_line_index(step)
     lines = [
-        DialogueLine(ms=ms, side=_TRANSCRIPT_SIDES[direction], text=text, is_deciding=position == deciding_line_index)
+        DialogueLine(
+            ms=ms,
+            side=_TRANSCRIPT_SIDES[direction],
+            text=mask_return_paths(text),
+            is_deciding=position == deciding_line_index,
+        )
         for position, (ms, direction, text) in enumerate(step.dialogue)
     ]
     note = "" if lines else "The transcript was not recorded or has expired. `history-dialogues` sets its retention."

@@ -13,6 +13,7 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import dkim
 import httpx
@@ -22,11 +23,13 @@ import pytest
 from mtaq.state.rules.dkim import build_txt_record, generate
 from tests.benchmarks.postfix import Postfix, can_run_postfix
 from tests.integration.console.test_message_status import Operator
+from tests.integration.deployment.test_compose_topology import Project
 from tests.support import compose
 from tests.support.amqp_publisher import publish_without_ids
 from tests.support.console import console_stack
+from tests.support.dns_server import DnsServer
 from tests.support.guide import blocks, section
-from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
+from tests.support.instance import ROOT, Relay, free_port, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -137,7 +140,8 @@ def test_late_bounce_is_traced_published_suppressed_and_forwarded_to_sender_once
     message_id, return_path, content = send(operator, recipient, tags=["invoice"], order=1187)
     assert re.fullmatch(r"[a-z0-9+]{1,64}@feedback\.example\.org", return_path)
     for address in (return_path, return_path.upper()):
-        report_to(relay, address, dsn("bystander@example.com", content))
+        report_to(relay, address, dsn(recipient, content))
+    report_to(relay, return_path, dsn("bystander@example.com", content))
 
     [result] = feedback_results(relay, recipient)
     jsonschema.validate(result, RESULT_SCHEMA)
@@ -147,6 +151,7 @@ def test_late_bounce_is_traced_published_suppressed_and_forwarded_to_sender_once
     assert [(link["properties"], link["duplicate"]) for link in links if link["message-id"] == message_id] == [
         ({"order": 1187}, False),
         ({"order": 1187}, True),
+        ({"order": 1187}, True),
     ]
     wait_for_step(
         operator, message_id, "Bounced after delivery", status="failed", feedback=["bounce"], enhanced_code="5.1.1"
@@ -155,12 +160,9 @@ def test_late_bounce_is_traced_published_suppressed_and_forwarded_to_sender_once
     assert trace["outcome"] == "failed"
     assert message_id in suppressed(operator)
     assert "bystander" not in suppressed(operator)
-    sender, bounce = receive(operator.console_stack.sink, "ada@example.com")
-    assert (sender, b"bystander@example.com" in bounce, operator.console_stack.arrivals("ada@example.com")) == (
-        "",
-        True,
-        1,
-    )
+    bounces = [receive(operator.console_stack.sink, "ada@example.com", count) for count in (1, 2)]
+    assert sorted((sender, b"bystander@" in bounce) for sender, bounce in bounces) == [("", False), ("", True)]
+    assert operator.console_stack.arrivals("ada@example.com") == 2
     metrics = httpx.get(f"http://127.0.0.1:{relay.metrics_port}/metrics", trust_env=False).text
     assert 'mtaq_feedback_total{type="bounce"} 1.0' in metrics
 
@@ -168,9 +170,8 @@ def test_late_bounce_is_traced_published_suppressed_and_forwarded_to_sender_once
 def test_reports_with_forged_feedback_tokens_cause_no_suppression_or_result(operator):
     relay, recipient = operator.console_stack.relay, "victim@example.com"
     header = "Message-ID: <forged-1@example.com>\r\nSubject: x\r\n\r\nx\r\n"
-    message_id = operator.post("inject", envelope="ada@example.com", recipient=recipient, mime=header, tags=["t"])[
-        "ids"
-    ][0]
+    mail = {"envelope": "ada@example.com", "recipient": recipient, "mime": header, "tags": ["t"], "n": 7}
+    [message_id] = operator.post("inject", **mail)["ids"]
     return_path, content = receive(operator.console_stack.sink, recipient)
     token = return_path.partition("+")[2].partition("@")[0]
     other_token = send(operator, "other@example.com")[1].partition("+")[2].partition("@")[0]
@@ -197,6 +198,7 @@ def test_spam_complaint_suppresses_recipient_identified_by_feedback_token(operat
     assert [result["results"][0]["feedback"] for result in feedback_results(relay, recipient)] == ["complaint"]
     wait_for_step(operator, message_id, "Complaint", status="delivered", feedback=["complaint"])
     assert recipient in suppressed(operator)
+    wait_until(lambda: operator.get("reports/feedback") and "complaint rate" in operator.http.get("/").text, "an alert")
     report = operator.get("reports/feedback")
     assert (report["headline"]["tone"], "spring" in report["headline"]["text"]) == ("lost", True)
 
@@ -268,6 +270,29 @@ def test_one_click_unsubscribe_post_suppresses_recipient_for_that_list_only(oper
         wait_for_step(operator, operator.inject(recipient, **properties), "Attempt 1: delivered")
 
 
+def test_restricted_sender_can_use_the_link_and_transcripts_mask_the_token(operator):
+    token = operator.run("token", "make", "shop", "--scope", "send").split()[-1]
+    operator.post("sender-permissions", token="shop", allowed_senders=["shop@example.org"])
+    headers, recipient = {"Authorization": f"Bearer {token}"}, "customer@example.com"
+    mail = {"envelope": "shop@example.org", "recipient": recipient, "list": "Offers"}
+    mail["mime"] = {"text": "{$unsubscribe_url}"}
+
+    def inject(**changes):
+        return operator.http.post("/api/v1/inject", json=mail | changes, headers=headers)
+
+    assert inject(envelope="boss@example.org").status_code == 403
+    assert inject(list="").status_code == 422
+    [message_id] = inject().raise_for_status().json()["ids"]
+    return_path, content = receive(operator.console_stack.sink, recipient)
+    assert email.message_from_bytes(content).get_payload(decode=True).startswith(b"https://feedback.example.org/")
+
+    def read_transcript():
+        text = operator.http.get(f"/api/v1/messages/{message_id}/attempts/1/dialogue").text
+        return "MAIL FROM:<bounces+" in text and text
+
+    assert return_path not in wait_until(read_transcript, "the transcript")
+
+
 def test_unsubscribe_port_serves_no_other_paths_and_rate_limits_token_guessing(operator):
     port = operator.console_stack.relay.options["unsubscribe-port"]
     transport = httpx.HTTPTransport(local_address="127.0.0.9")
@@ -305,31 +330,50 @@ def start(stack, *programs):
             program.wait_ready()
 
 
-def test_guide_docker_feedback_setup_works_with_separate_services_and_no_history(tmp_path):
-    override = tmp_path / "override.yml"
+async def run_check(project, service, arguments):
+    """Run a command with a DNS server that has the records of the recipe."""
+    records = {"A": ["192.0.2.10"], "MX": [[10, "relay.example.org"]], "TXT": ["v=spf1 ip4:192.0.2.10 -all"]}
+    async with DnsServer({f"{name}example.org": records for name in ("", "feedback.", "relay.")}) as server:
+        command = f"{arguments} --ip 192.0.2.10 --dns-nameserver={server.host}:{server.port}"
+        return (await asyncio.to_thread(project.exec, service, command, check=False)).stdout
+
+
+@pytest.mark.extended
+def test_guide_docker_recipe_handles_unsubscribe_complaint_and_bounce_of_stored_mail(tmp_path):
+    """The proxy does not run: the test sends its requests to the proxy's target."""
+    override = tmp_path / "docker-compose.override.yml"
     override.write_text(blocks(RECIPE, "yaml")[0])
     services = compose.load(ROOT / "docker-compose.yml", override)["services"]
-    service, port = services["unsubscribe-proxy"]["command"].split()[-1].split(":")
-    assert (services[service]["command"], f"unsubscribe-port: 0.0.0.0:{port}" in RECIPE) == (["receive"], True)
+    service, container_port = services["unsubscribe-proxy"]["command"].split()[-1].split(":")
+    project, port, options = Project(tmp_path), free_port(), blocks(RECIPE)[0]
+    assert (services[service]["command"], f"0.0.0.0:{container_port}" in options) == (["receive"], True)
+    with (tmp_path / "docker/mtaq.conf").open("a") as config:
+        config.write(options.replace(f"0.0.0.0:{container_port}", f"127.0.0.1:{port}"))
+    up, check = blocks(RECIPE, "sh")[0].splitlines()
+    assert up == "docker compose up --detach --force-recreate"
+    try:
+        project.up()
+        output = asyncio.run(run_check(project, *re.fullmatch(r"docker compose exec (\w+) mtaq (.*)", check).groups()))
+        assert set(re.findall(r"(\S) Feedback (\w+)", output)) == {("✓", "MX"), ("✓", "SPF")}, output
 
-    sink, address = Sink(tmp_path, "--rule", "rcpt connection=1: 451 4.3.0 later"), f"embedded://{tmp_path}/queue"
-    options = recipe_options() | {"rabbitmq_inbox": "outbox", "rabbitmq_results": "results", "history_size": 0}
-    options |= {"smarthost": "127.0.0.1", "smarthost_port": sink.port, "retry_interval": 1}
-    receiver, deliverer = (
-        Relay(tmp_path, address, command=command, name=command, run_directory=tmp_path / command, **options)
-        for command in ("receive", "deliver")
-    )
-    with contextlib.ExitStack() as stack:
-        start(stack, sink, receiver, deliverer)
-        report_to(receiver, "ann@example.com", "x-mq-list: news\nSubject: x\n\nx\n", sender="ada@example.org")
-        return_path, content = receive(sink, "ann@example.com")
-        link_token = email.message_from_bytes(content)["List-Unsubscribe"].strip("<>").rpartition("/")[2]
-        httpx.post(f"http://127.0.0.1:{options['unsubscribe-port']}/{link_token}", trust_env=False).raise_for_status()
-        report_to(receiver, return_path, dsn("ann@example.com"))
-        results = feedback_results(receiver, "ann@example.com")
-        assert [result["results"][0]["feedback"] for result in results] == ["unsubscribe", "bounce"]
-        assert len(receiver.events("message.accepted")) == 2
-        assert len(deliverer.events("delivery.delivered")) == 1  # the bounce was not relayed to its own recipient
+        smtp = SimpleNamespace(port=project.smtp_port)
+        stored_mail = "x-mq-list: news\nSubject: large\n\n" + ("x" * 76 + "\n") * 20_000
+        report_to(smtp, "ann@example.com", stored_mail, sender="ada@example.org")
+        content = project.wait_for_mail("Subject: large")
+        mail = email.message_from_bytes(content)
+        url = mail["List-Unsubscribe"].strip("<>").replace("https://feedback.example.org", f"http://127.0.0.1:{port}")
+        httpx.post(url, timeout=60, trust_env=False).raise_for_status()
+        report_to(smtp, ADDRESS, redacted_arf(content))
+        report_to(smtp, ADDRESS.replace("@", f"+{mail['X-Mtaq-Feedback']}@"), dsn("ann@example.com", content))
+
+        project.wait_for_mail("report-type=delivery-status")
+        lines = project.exec("console", "queue peek results --json").stdout.splitlines()
+        types = [json.loads(line)["message"]["results"][0].get("feedback") for line in lines]
+        assert list(filter(None, types)) == ["unsubscribe", "complaint", "bounce"]
+        suppressions = project.exec("console", "suppress list").stdout
+        assert (suppressions.count("ann@example.com"), "list:news" in suppressions) == (2, True)
+    finally:
+        project.down()
 
 
 @pytest.mark.peers("postfix")
@@ -379,5 +423,5 @@ def test_postfix_bounce_received_by_another_host_is_linked_to_original_message(p
         }
         bounces = [result for result in peek(other_host, "results") if "feedback" in result["results"][0]]
         assert sorted((result["copy-id"], result["results"][0]["category"]) for result in bounces) == sorted(
-            (trace["copy_id"], "bad-mailbox") for trace in traces
+            (trace["copy_id"], "other" if trace["recipient"].startswith("alias") else "bad-mailbox") for trace in traces
         )
