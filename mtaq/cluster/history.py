@@ -3,7 +3,7 @@
 Workers write their local files as on a single host, and never wait for the database. Supervisors, consoles and commands
 send the new bytes of those files to a table; during an outage, the lines wait in the files. Consoles and commands also
 copy the other hosts' batches into the local directory, where every reader finds them. Supervisors do not, so the cost
-of a message does not grow with the number of hosts.
+of a message does not grow with the number of hosts; the SMTP server does only for a report that it cannot link.
 """
 
 from __future__ import annotations
@@ -153,6 +153,16 @@ class HistorySync:
         if not (self._prunes_table and await self._table.prune(self._limits)):
             state.pruned_at, state.unpruned_bytes = time.time(), 0
         self._directory.save_state(state)
+
+
+async def download_history(settings: Settings) -> None:
+    """Copy the other hosts' history once, if possible. Like ``HistorySync``, this needs an event loop of its own."""
+    database = SharedDatabase(settings.database_address)
+    try:
+        with contextlib.suppress(DatabaseUnavailable, OSError):
+            await HistorySync(settings, HistoryTable(database)).sync()
+    finally:
+        await database.close()
 
 
 class HistorySharing:

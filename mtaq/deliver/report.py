@@ -204,9 +204,10 @@ class DeliveryLogger:
             fields["tls_version"] = peer.cipher["version"] if peer.cipher is not None else None
         event = _OUTCOME_EVENTS[outcome_name]
         self._attempt_counters[outcome_name].inc()
-        self._events.write(
-            event, _build_history_detail(claimed_message, () if peer is None else peer.transcript), **fields
-        )
+        detail = _build_history_detail(claimed_message, () if peer is None else peer.transcript)
+        if outcome_name == "delivered":
+            detail.delivered_properties = message.properties
+        self._events.write(event, detail, **fields)
         if "notice" in outcome:
             self._log_dsn(message, outcome["notice"])
 
@@ -262,7 +263,7 @@ def _build_history_detail(claimed_message: ClaimedMessage, transcript: Sequence[
     )
     subject = _extract_subject(message, header_section)
     if is_in_history(claimed_message):
-        return EventDetail(headers, transcript=transcript, subject=subject)
+        return EventDetail(headers, header_prefix=header_section, transcript=transcript, subject=subject)
     content = message.content
     size_bytes = len(content) if message.key is None else message.size_bytes if content else 0
     return EventDetail(headers, message.properties, size_bytes, header_section, transcript=transcript, subject=subject)

@@ -1,7 +1,7 @@
 """Link a report without a valid token to the message that it quotes. Anyone can forge one, so this changes nothing.
 
 The event only records what the report says; ``mtaq.telemetry.copy_events`` matches it when a trace is read, on any
-host. The report's JSON depends on a short search of this host's history.
+host. The report's JSON depends on a short search of the history.
 """
 
 from __future__ import annotations
@@ -11,15 +11,19 @@ import time
 from pathlib import Path
 from typing import Any
 
+from mtaq.cluster.history import SYNC_INTERVAL_S, download_history, shares_history
+from mtaq.config import Settings
 from mtaq.feedback.classify import classify_report, list_reported_recipients
+from mtaq.feedback.sealing import PropertySealer
 from mtaq.reports import Report
+from mtaq.state.blocking import start_in_thread
 from mtaq.telemetry.copy_events import choose_reported_copies, get_copy_id, group_by_copy, is_quoted
 from mtaq.telemetry.event_types import REPORT_LINKED
 from mtaq.telemetry.events import EventLog, Record
 from mtaq.telemetry.history import WRITE_INTERVAL_S, EventDetail, clean_header_id
 from mtaq.telemetry.history_files import HistorySearch
 
-SEARCH_TIMEOUT_S = 0.5
+SEARCH_TIMEOUT_S, DOWNLOAD_TIMEOUT_S = 0.5, 10.0
 #: Untrusted clients cause these searches, so they get a tenth of the time, after an initial burst.
 SEARCH_TIME_SHARE, SEARCH_BURST_S = 0.1, 3.0
 _MAX_RECIPIENTS = 20
@@ -28,13 +32,16 @@ _MAX_RECIPIENTS = 20
 class UnverifiedLinker:
     """Links the unverified reports that one process receives."""
 
-    def __init__(self, history_directory: Path, events: EventLog) -> None:
-        self._directory = history_directory
+    def __init__(self, settings: Settings, events: EventLog) -> None:
+        self._settings = settings
+        self._directory = Path(settings.process.data_directory, "history")
+        self._sealer = PropertySealer(settings.database_address)
+        self._download: asyncio.Future[None] | None = None
         self._events = events
         self._budget_spent_until = 0.0
 
     async def link(self, report: Report) -> dict[str, Any] | None:
-        """Log the link, and return ``report.linked`` if this host's history has the message."""
+        """Log the link, and return ``report.linked`` if the history has the message."""
         original = report.properties.get("original", {})
         header_id, transaction_id = clean_header_id(original.get("message-id")), original.get("mtaq-id")
         if not header_id and not transaction_id:
@@ -46,9 +53,9 @@ class UnverifiedLinker:
         self._events.write(REPORT_LINKED, detail, original_id=transaction_id, forward_path=recipients, reason=reason)
         link = {"header_id": header_id, "original_id": transaction_id, "forward_path": recipients}
         event = await self._search(link)
-        if event is None and self._directory.is_dir():  # a bounce can be faster than the history
-            await asyncio.sleep(1.2 * WRITE_INTERVAL_S)
-            event = await self._search(link)
+        if event is None or event["event"] != "delivery.delivered":
+            await self._wait_for_history()
+            event = await self._search(link) or event
         if event is None:
             return None
         return {
@@ -56,8 +63,18 @@ class UnverifiedLinker:
             "copy-id": get_copy_id(event),
             "recipient": event["forward_path"],
             "tags": str(event["tags"]).split(",") if event.get("tags") else [],
+            "properties": await asyncio.to_thread(self._sealer.unseal, event.get("sealed")),
             "verified": False,
         }
+
+    async def _wait_for_history(self) -> None:
+        """Wait for recent events, since a bounce can be faster than the history, and for those of other hosts."""
+        await asyncio.sleep(1.2 * WRITE_INTERVAL_S)
+        if shares_history(self._settings):
+            await asyncio.sleep(2 * SYNC_INTERVAL_S)
+            if self._download is None or self._download.done():
+                self._download = start_in_thread(lambda: asyncio.run(download_history(self._settings)))
+            await asyncio.wait([self._download], timeout=DOWNLOAD_TIMEOUT_S)
 
     async def _search(self, link: Record) -> Record | None:
         now, reserved_s = time.monotonic(), SEARCH_TIMEOUT_S / SEARCH_TIME_SHARE
@@ -80,4 +97,6 @@ class UnverifiedLinker:
         except OSError:
             events = []
         copies = choose_reported_copies(group_by_copy(event for event in events if event.get("forward_path")), link)
-        return copies[-1][-1] if copies else None, time.thread_time() - started_at
+        latest_first = copies[-1][::-1] if copies else []
+        event = max(latest_first, key=lambda event: event["event"] == "delivery.delivered", default=None)
+        return event, time.thread_time() - started_at

@@ -132,7 +132,6 @@ class ReceiveWorker:
         self._hooks = HookRegistry(events=self._events)
         self._check_runner = CheckRunner(self._resolver, events=self._events)
         feedback_address = settings.feedback.feedback_address
-        history_directory = Path(settings.process.data_directory) / "history"
         service = SmtpServer(
             IntakeOptions(
                 inbox=queues.rabbitmq_inbox,
@@ -157,7 +156,7 @@ class ReceiveWorker:
                 store=self._store,
                 senders=SenderGuard(self._state.rules, self._quotas),
                 feedback=IncomingFeedback(self._feedback, feedback_address) if feedback_address else None,
-                linker=UnverifiedLinker(history_directory, self._events) if settings.log.history_size else None,
+                linker=UnverifiedLinker(settings, self._events) if settings.log.history_size else None,
                 memory=MemoryBudget(settings.listen.smtp_memory // settings.process.smtp_threads),
                 events=self._events,
                 clock=utc_now,

@@ -103,6 +103,10 @@ async def run_worker(role: str, fd: int) -> None:
     history = start_history(events, settings, f"{role}-{startup_message['number']}", clock=utc_now)
     gc.disable()  # the imports create many objects and no garbage
     service = build_service(role, settings, startup_message, events)
+    if role == "deliver" and settings.log.history_size:
+        from mtaq.feedback.sealing import PropertySealer
+
+        history.seal = PropertySealer(settings.database_address).seal
     await service.start()
     tune_garbage_collector()
     if role == "deliver":

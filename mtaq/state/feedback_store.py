@@ -57,8 +57,8 @@ class FeedbackStore:
         self._rules.close()
         self._entries.close()
 
-    def set_up(self) -> bytes:
-        """Create whatever is missing, and return the secret."""
+    def load_secret(self) -> bytes:
+        """Return the secret, which is generated on first use."""
         with self._rules.versioned_transaction("feedback") as connection:  # one process at a time
             connection.execute(text(_CREATE_KEY_TABLE))
             connection.execute(
@@ -66,12 +66,16 @@ class FeedbackStore:
                 {"secret": secrets.token_hex(32)},
             )
             secret = connection.execute(text("SELECT secret FROM mtaq_feedback_secret")).scalar_one()
+        return bytes.fromhex(secret)
+
+    def set_up(self) -> bytes:
+        """Create whatever is missing, and return the secret."""
         is_shared = self._entries is self._rules
         lock = self._rules.versioned_transaction("feedback") if is_shared else self._entries.transaction(writes=True)
         with lock as connection:
             for statement in _CREATE_ENTRIES:
                 connection.execute(text(statement))
-        return bytes.fromhex(secret)
+        return self.load_secret()
 
     def put(self, values: Mapping[str, str], expires_at: int) -> None:
         """Add or replace entries. *expires_at* is a Unix time."""

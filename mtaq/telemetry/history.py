@@ -62,6 +62,7 @@ class EventDetail:
         subject: The subject; hooks and scripts may have set it to any type.
         counts: A report's counts per domain.
         header_id: The ``Message-ID`` header, which may not be a string; by default it is read from ``header_prefix``.
+        delivered_properties: The JSON of a delivered message, for ``HistoryWriter.seal``.
     """
 
     headers: Mapping[str, str | int | bool] = field(default_factory=dict)
@@ -73,6 +74,7 @@ class EventDetail:
     subject: Any = None
     counts: Sequence[Sequence[str | int]] = ()
     header_id: Any = None
+    delivered_properties: Mapping[str, Any] | None = None
 
 
 class HistoryLimits(NamedTuple):
@@ -99,12 +101,14 @@ class HistoryWriter:
     Attributes:
         pending: Events to write; callers append to it.
         listeners: Called with each written batch, from the writer thread.
+        seal: Returns the encrypted custom properties of a message, if any; also called from that thread.
     """
 
     def __init__(self, directory: Path, process: str, limits: HistoryLimits, clock: Callable[[], datetime]) -> None:
         """Create a writer. The *process* name must be unique on this host."""
         self.pending: deque[tuple[Share, Record, EventDetail | None]] = deque(maxlen=MAX_PENDING)
         self.listeners: list[Callable[[Sequence[Record]], None]] = []
+        self.seal: Callable[[Mapping[str, Any]], str | None] = lambda properties: None
         self._directory = directory
         self._process_name = process
         self._limits = limits
@@ -140,6 +144,9 @@ class HistoryWriter:
                 entry, transcript = build_entry(record, detail)
                 if detail is not None and detail.subject and self._limits.subjects:
                     entry["subject"] = str(detail.subject)[:MAX_SUBJECT_CHARS]
+                properties = None if detail is None else detail.delivered_properties
+                if properties is not None and (sealed := self.seal(properties)) is not None:
+                    entry["sealed"] = sealed
                 lines[share].write(format_json_line(entry))
                 if transcript and self._limits.transcript_age:
                     lines["dialogues"].write(format_json_line(transcript))

@@ -36,7 +36,7 @@ _LINKED = (
     Property("copy-id", TEXT, "Its `copy-id`.", True),
     Property("recipient", TEXT, "Its recipient, which may differ from the one in the report.", True),
     Property("tags", TEXTS, "Its tags.", True),
-    Property("properties", OBJECT, "If verified: its custom properties."),
+    Property("properties", OBJECT, "Its custom properties."),
     Property("feedback", TEXT, "If verified: `bounce`, `complaint`, `delay`, `success` or `other`."),
     Property("duplicate", BOOLEAN, "If verified: true if this copy has had such feedback before."),
 )

@@ -26,6 +26,7 @@ from mtaq.feedback.classify import classify_report
 from mtaq.feedback.incoming import IncomingFeedback
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.feedback.records import Feedback, SentMail
+from mtaq.feedback.sealing import PropertySealer
 from mtaq.feedback.service import FeedbackService
 from mtaq.feedback.tokens import Tokens, mask_token
 from mtaq.model.address import Address
@@ -266,6 +267,15 @@ async def test_suppression_is_retried_in_the_background(broker_and_services, mon
     await service.close()
     with contextlib.closing(sqlite3.connect(service.settings.database_address.removeprefix("sqlite://"))) as database:
         assert SENT.address in "".join(database.iterdump())
+
+
+def test_only_small_custom_properties_are_sealed_and_other_hosts_can_read_them(tmp_path, monkeypatch):
+    monkeypatch.setattr("mtaq.feedback.sealing.LOAD_TIMEOUT_S", 60)
+    first, second = (PropertySealer(f"sqlite://{tmp_path}/mtaq.db") for _ in range(2))
+    assert (first.seal(MAIL), first.seal({"order": "x" * 3000}), list(tmp_path.iterdir())) == (None, None, [])
+    sealed = first.seal(MAIL | {"order": 1187, "smarthost": {"password": "hunter2"}})
+    assert (second.unseal(sealed), second.unseal(sealed[1:])) == ({"order": 1187}, {})
+    assert PropertySealer(f"sqlite://{tmp_path}/mtaq.db/unusable").seal({"order": 1187}) is None
 
 
 async def test_longest_link_fits_in_a_line_and_replaces_the_old_one(broker_and_services):

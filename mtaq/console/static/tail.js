@@ -3,7 +3,7 @@
 const MAX_LINES = 500, MAX_SAVED_EVENTS = 2000, SECONDS = 60;
 const ICONS = { gone: "tick", later: "clock", held: "bars", lost: "cross", plain: "plain" };
 const TONES = { delivered: "gone", deferred: "later", failed: "lost", refused: "lost", held: "held", parked: "held", throttled: "held", backoff: "held" };
-const OMITTED_FIELDS = new Set(["at", "event", "level", "node", "shape", "script", "traceparent", "dialogue"]);
+const OMITTED_FIELDS = new Set(["at", "event", "level", "node", "shape", "sealed", "script", "traceparent", "dialogue"]);
 
 export function startTail() {
   const list = document.querySelector("[data-tail]");

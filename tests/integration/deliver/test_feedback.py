@@ -12,6 +12,7 @@ import smtplib
 import socket
 import subprocess
 import sys
+from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -20,6 +21,8 @@ import httpx
 import jsonschema
 import pytest
 
+from mtaq.client.sync import connect
+from mtaq.model.times import format_time, utc_now
 from mtaq.state.rules.dkim import build_txt_record, generate
 from tests.benchmarks.postfix import Postfix, can_run_postfix
 from tests.integration.console.test_message_status import Operator
@@ -29,7 +32,7 @@ from tests.support.amqp_publisher import publish_without_ids
 from tests.support.console import console_stack
 from tests.support.dns_server import DnsServer
 from tests.support.guide import blocks, section
-from tests.support.instance import ROOT, Relay, free_port, wait_until
+from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -184,6 +187,7 @@ def test_reports_with_forged_feedback_tokens_cause_no_suppression_or_result(oper
 
     wait_for_step(operator, message_id, "Unverified report", status="delivered")
     link = {"message-id": message_id, "copy-id": message_id, "recipient": recipient, "tags": ["t"], "verified": False}
+    link["properties"] = {"n": 7}
     assert [message["report"]["linked"] for message in peek(relay, "reports")[-2:]] == [link, link]
     assert "Unverified report" in operator.run("trace", message_id)
     assert (feedback_results(relay, recipient), recipient in suppressed(operator)) == ([], False)
@@ -374,6 +378,38 @@ def test_guide_docker_recipe_handles_unsubscribe_complaint_and_bounce_of_stored_
         assert (suppressions.count("ann@example.com"), "list:news" in suppressions) == (2, True)
     finally:
         project.down()
+
+
+def test_unverified_report_is_linked_on_another_host_with_feedback_off(tmp_path, postgresql):
+    """The message is scheduled, comes from another program, and has a secret that must not reach any file."""
+    sink, address = Sink(tmp_path), f"embedded://{tmp_path}/queue"
+    options = {"database_address": postgresql.create_database(), "rabbitmq_reports": "reports"}
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    sender = Relay(
+        tmp_path / "a", address, command="deliver", smarthost="127.0.0.1", smarthost_port=sink.port, **options
+    )
+    receiver = Relay(tmp_path / "b", address, command="receive", server_id="b", **options)
+    mail = {"envelope": "ada@example.org", "recipient": "ann@example.com", "message-id": "order-1", "tags": ["t"]}
+    mail |= {"mime": "Message-ID: <1@example.org>\r\n\r\nx\r\n", "pin": "hunter2"}
+    with contextlib.ExitStack() as stack:
+        start(stack, sink, sender, receiver)
+        run(receiver, "local", "add", "ada@example.org")
+        with connect(address) as queues:
+            queues.publish("outbox", mail | {"nextattempt": {"time": format_time(utc_now() + timedelta(seconds=2))}})
+        report = dsn("ann@example.com", receive(sink, "ann@example.com")[1])
+
+        def find_link():
+            report_to(receiver, "ada@example.org", report)
+            return [link for message in peek(receiver, "reports") if (link := message["report"].get("linked"))]
+
+        link = wait_until(find_link, "a linked report")[0]
+        assert link | {"copy-id": ""} == {
+            "message-id": "order-1", "copy-id": "", "recipient": "ann@example.com", "tags": ["t"],
+            "properties": {"pin": "hunter2"}, "verified": False,
+        }  # fmt: skip
+        wait_until(lambda: "Unverified report" in run(sender, "trace", "order-1"), "the trace")
+    assert not any(b"hunter2" in path.read_bytes() for path in tmp_path.glob("[ab]/**/*") if path.is_file())
 
 
 @pytest.mark.peers("postfix")
