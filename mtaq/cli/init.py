@@ -59,7 +59,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         metavar="DIRECTORY",
         type=Path,
         default=Path("/"),
-        help=("install under this root directory, e.g. when building a system image"),
+        help="install under this root directory, e.g. when building a system image",
     )
     parser.set_defaults(func=_run_init)
 

@@ -33,7 +33,7 @@ from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.mail.selection import MessageSelection
 from mtaq.console.mail.traces import find_transcript
 from mtaq.console.pace import Pace
-from mtaq.console.pages.forms import format_command, format_error, get_rule_arguments, parse_arguments
+from mtaq.console.pages.forms import format_command, format_error, parse_arguments
 from mtaq.console.problems import FieldError
 from mtaq.console.queues.actions import flush, requeue
 from mtaq.console.queues.monitor import QueueMonitor
@@ -48,23 +48,23 @@ from mtaq.console.rules.nouns import get_rule_noun
 from mtaq.console.rules.suppressions import SuppressionService
 from mtaq.console.schemas import (
     Chip,
-    DeadGroup,
-    Dialogue,
+    Dashboard,
+    DeadLetterGroup,
     Effect,
-    EntryList,
-    EntryRow,
     Frame,
     MessageList,
-    MessageStory,
-    Now,
     PurgeEffect,
     QueueList,
     QueueMessages,
     ReplyGroup,
-    ReportAnswer,
+    ReportTable,
+    RuleList,
+    RuleRow,
     SettingList,
-    SiteAnswer,
+    SiteDetails,
     SiteList,
+    TraceDetails,
+    Transcript,
 )
 from mtaq.console.schemas.clients import ClientList
 from mtaq.console.schemas.mail import CancelEffect, MessageHeaders
@@ -87,7 +87,7 @@ from mtaq.model.errors import BrokerError
 from mtaq.model.times import utc_now
 from mtaq.net.frames import FrameServer
 from mtaq.state.database import StateUnavailable, Versions
-from mtaq.state.rule import Rule
+from mtaq.state.rule import Rule, get_rule_arguments
 from mtaq.state.rule_set import build_live_rules
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.rules.dkim import DkimKey
@@ -139,7 +139,6 @@ class Console:
         data_directory = Path(settings.process.data_directory)
         self.settings_now = settings
         self.database = SharedDatabase(settings.database_address, events) if is_clustered(settings) else None
-        self._events = events
         self.pace = Pace(events)
         self._index_path = data_directory / "console.db"
         self._live_streams = LiveStreams(events)
@@ -174,7 +173,7 @@ class Console:
         self.identity = IdentityStatus(self._state, settings, self.keys)
         self._health = HealthMonitor(self._state, events)
         self._backfill = Backfill(self._state.traffic, history.replies, data_directory / "history", history.sharing)
-        self._dead_letter_cache: tuple[float, list[DeadGroup]] = (-DEAD_LETTER_CACHE_S, [])
+        self._dead_letter_cache: tuple[float, list[DeadLetterGroup]] = (-DEAD_LETTER_CACHE_S, [])
         self._tasks = BackgroundTasks(events)
 
     async def start(self) -> None:
@@ -277,7 +276,7 @@ class Console:
         """Return the status and user information shown on every page."""
         return build_page_frame(self._state, self._health.alerts(), viewer.get(), int(time.time()))
 
-    async def dashboard(self, span: Span = "hour") -> Now:
+    async def dashboard(self, span: Span = "hour") -> Dashboard:
         """Return the dashboard, with message rates for the last hour or day."""
         return build_dashboard(self._state, self._health.alerts(), int(time.time()), span)
 
@@ -285,10 +284,10 @@ class Console:
         """Return a page of the sites that match the search text."""
         return list_sites(self._state, int(time.time()), cursor, find, order)
 
-    async def site(self, site: str, span: Span = "hour") -> SiteAnswer | None:
+    async def site(self, site: str, span: Span = "hour") -> SiteDetails | None:
         """Return a site's details and its rates for the last hour or day, or ``None`` if it has had no mail."""
         now, limits, warm_ups = int(time.time()), [], {}
-        pauses: Sequence[EntryRow] = ()
+        pauses: Sequence[RuleRow] = ()
         with contextlib.suppress(StateUnavailable, DatabaseUnavailable, TimeoutError):
             pauses = await self._rules.list_site_pauses(site)
             rules = build_live_rules(await self._rules.read(*LIMIT_RULE_TYPES), utc_now)
@@ -328,12 +327,12 @@ class Console:
         """
         return await self.message_queries.search(query, outcome=outcome, cursor=cursor)
 
-    async def message(self, id: str) -> MessageStory | None:
+    async def message(self, id: str) -> TraceDetails | None:
         """Return the trace of message *id*, or ``None`` if it is not found."""
         result = await self.message_queries.trace(id)
         return None if result is None else result[0]
 
-    async def transcript(self, id: str, attempt: int) -> Dialogue | None:
+    async def transcript(self, id: str, attempt: int) -> Transcript | None:
         """Return the SMTP transcript of an attempt, or ``None`` if there is no such attempt."""
         result = await self.message_queries.trace(id)
         return None if result is None else find_transcript(id, attempt, result[1])
@@ -350,7 +349,7 @@ class Console:
         """Cancel queued messages; see ``cancel_selected``."""
         return await cancel_selected(self._state, self.message_queries, selection, bounce=bounce, dry_run=dry_run)
 
-    async def report(self, type_name: str) -> ReportAnswer:
+    async def report(self, type_name: str) -> ReportTable:
         """Build a report. *type_name* must be a key of ``REPORTS``."""
         now = utc_now()
         report = await self.message_queries.run(lambda index: REPORTS[type_name](index, now))
@@ -398,8 +397,7 @@ class Console:
             token = new_token()
             texts = {**texts, "sha256": hash_token(token)}
         parsed_form = parse_arguments(get_rule_arguments(rule_type), texts, rule_type.repeated_field)
-        if parsed_form.errors:
-            raise FieldError(*next(iter(parsed_form.errors.items())))
+        parsed_form.raise_first_error()
         try:
             rule = await asyncio.to_thread(build_rule, rule_type, parsed_form.values)
         except ValueError as error:
@@ -463,8 +461,7 @@ class Console:
         rule_type = RULE_TYPES[type_name]
         assert rule_type.test is not None, "only called for rule types that have a test"
         parsed_form = parse_arguments(rule_type.test.arguments, texts)
-        if parsed_form.errors:
-            raise FieldError(*next(iter(parsed_form.errors.items())))
+        parsed_form.raise_first_error()
         return [dict(row) for row in await self._rules.test(type_name, parsed_form.values)]
 
     async def _notify_workers(self) -> None:
@@ -474,7 +471,7 @@ class Console:
             with contextlib.suppress(BrokerError, TimeoutError):
                 await self._state.queues.broker.broadcast(exchange, b"changed", timeout_s=BROADCAST_TIMEOUT_S)
 
-    async def list_rules(self, type_name: str) -> EntryList:
+    async def list_rules(self, type_name: str) -> RuleList:
         """Return the rules of type *type_name*, a key of ``RULE_TYPES``."""
         listing = await self._rules.list(type_name)
         if type_name != "routes":

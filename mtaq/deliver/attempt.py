@@ -77,7 +77,7 @@ _INTERNAL_ERROR: Final = AttemptResult(
     result="error",
     code=451,
     status="4.3.0",
-    description=("internal error; see the mtaq log for details"),
+    description="internal error; see the mtaq log for details",
 )
 
 

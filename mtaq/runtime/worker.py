@@ -97,9 +97,8 @@ async def run_worker(role: str, fd: int) -> None:
 
         await run_console_worker(control_channel, settings, startup_message, events, stop_event)
         return
-    startup_message.setdefault(
-        "is_first", startup_message["number"] == 1
-    )  # an older supervisor may still be running after an upgrade
+    # An older supervisor may still be running after an upgrade.
+    startup_message.setdefault("is_first", startup_message["number"] == 1)
     history = start_history(events, settings, f"{role}-{startup_message['number']}", clock=utc_now)
     gc.disable()  # the imports create many objects and no garbage
     service = build_service(role, settings, startup_message, events)

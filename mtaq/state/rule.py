@@ -363,3 +363,14 @@ RULE_TYPES: dict[str, RuleType] = {}
 def get_rule_type(rule: Rule) -> RuleType:
     """Return the type of *rule*."""
     return next(rule_type for rule_type in RULE_TYPES.values() if type(rule) is rule_type.rule_class)
+
+
+def get_rule_arguments(rule_type: RuleType) -> dict[str, Argument]:
+    """Return all arguments of a rule type, by name, with the common ones last."""
+    specs = declared_arguments(rule_type.rule_class)
+    common_specs = {name: specs.pop(name) for name in declared_arguments(Rule)}
+    return (
+        specs
+        | dict(rule_type.arguments)
+        | {name: argument for name, argument in common_specs.items() if name not in rule_type.exclude}
+    )

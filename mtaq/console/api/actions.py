@@ -11,9 +11,8 @@ from pydantic import BaseModel, ConfigDict, Field, create_model
 
 from mtaq.console.api.idempotency import IdempotencyKey, IdempotentRoute, SharedKeyRoute
 from mtaq.console.api.queries import ConsoleDep
-from mtaq.console.pages.forms import get_rule_arguments
 from mtaq.console.schemas import Effect, PurgeEffect
-from mtaq.state.rule import Argument, RuleType
+from mtaq.state.rule import Argument, RuleType, get_rule_arguments
 from mtaq.state.rules import RULE_TYPES
 
 router = APIRouter(route_class=IdempotentRoute)

@@ -14,7 +14,7 @@ from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import REFUSED
 from mtaq.console.mail.status import build_message_row, get_last_change_time
 from mtaq.console.mail.visibility import find_visible_message, is_limited_to_own_mail
-from mtaq.console.schemas import Dialogue, DialogueLine, Headline, MessageStory, StoryStep, TimeSpan, Tone
+from mtaq.console.schemas import Headline, TimeSpan, Tone, TraceDetails, TraceRow, Transcript, TranscriptLine
 from mtaq.feedback.tokens import mask_return_paths
 from mtaq.telemetry.history_files import HistorySearch
 from mtaq.telemetry.lookup import find_unverified_links
@@ -45,7 +45,7 @@ def find_trace(
     *,
     has_archive: bool = False,
     inbox: str | None = None,
-) -> tuple[MessageStory, list[TraceStep]] | None:
+) -> tuple[TraceDetails, list[TraceStep]] | None:
     """Return the trace of message *id* and its raw steps, or ``None`` if it is not visible to *caller*."""
     row, domains = find_visible_message(index, id, caller), caller.domains
     if row is None:
@@ -74,21 +74,21 @@ def find_trace(
             more=_NO_TRACE_REASONS[message.copy_id.startswith(SYNTHETIC_ID_PREFIX)],
             tone=message.tone,
         )
-        return MessageStory(headline=note, message=message, spans=[], steps=[]), []
-    response = MessageStory(
+        return TraceDetails(headline=note, message=message, spans=[], steps=[]), []
+    response = TraceDetails(
         headline=Headline(text=matching_trace.headline, tone=message.tone), message=message,
         spans=_sum_time_per_stage(matching_trace), steps=[_convert_step(step) for step in matching_trace.steps],
     )  # fmt: skip
     return response, list(matching_trace.steps)
 
 
-def _convert_step(step: TraceStep) -> StoryStep:
+def _convert_step(step: TraceStep) -> TraceRow:
     # None means removed, but the history also omits the values of headers and structured properties.
     changes = {
         change.name: f"({change.what})" if change.after is None and change.what != "removed" else change.after
         for change in step.changed
     } or None
-    return StoryStep(
+    return TraceRow(
         at=step.at, title=step.title, text=step.text, tone=step.tone or "plain", attempt=step.attempt, changes=changes
     )
 
@@ -122,14 +122,14 @@ def _find_deciding_line_index(step: TraceStep) -> int:
     return quoted_positions[-1] if quoted_positions else len(step.dialogue) - 1
 
 
-def find_transcript(id: str, attempt: int, steps: Sequence[TraceStep]) -> Dialogue | None:
+def find_transcript(id: str, attempt: int, steps: Sequence[TraceStep]) -> Transcript | None:
     """Return the SMTP transcript of an attempt, or ``None`` if there is no such attempt."""
     step = next((step for step in steps if step.attempt == attempt), None)
     if step is None:
         return None
     deciding_line_index = _find_deciding_line_index(step)
     lines = [
-        DialogueLine(
+        TranscriptLine(
             ms=ms,
             side=_TRANSCRIPT_SIDES[direction],
             text=mask_return_paths(text),
@@ -138,4 +138,4 @@ def find_transcript(id: str, attempt: int, steps: Sequence[TraceStep]) -> Dialog
         for position, (ms, direction, text) in enumerate(step.dialogue)
     ]
     note = "" if lines else "The transcript was not recorded or has expired. `history-dialogues` sets its retention."
-    return Dialogue(id=id, attempt=attempt, lines=lines, note=note)
+    return Transcript(id=id, attempt=attempt, lines=lines, note=note)

@@ -18,7 +18,7 @@ from mtaq.console.problems import FieldError
 from mtaq.console.schemas import RuleRow
 from mtaq.model.ip import is_ip
 from mtaq.model.masking import MASK, mask_properties
-from mtaq.state.rule import Argument, Rule, RuleTestCommand, RuleType, declared_arguments, secret_fields
+from mtaq.state.rule import Argument, RuleTestCommand, RuleType, get_rule_arguments, secret_fields
 from mtaq.state.values import parse_property
 
 _SCOPE_FIELDS = {"from": ("source", "pool"), "to": ("domain", "site")}
@@ -54,17 +54,6 @@ class FormField(NamedTuple):
     is_required: bool = False
     is_multiline: bool = False
     is_secret: bool = False
-
-
-def get_rule_arguments(rule_type: RuleType) -> dict[str, Argument]:
-    """Return all arguments of a rule type, by name."""
-    specs = declared_arguments(rule_type.rule_class)
-    common_specs = {name: specs.pop(name) for name in declared_arguments(Rule)}
-    return (
-        specs
-        | dict(rule_type.arguments)
-        | {name: argument for name, argument in common_specs.items() if name not in rule_type.exclude}
-    )
 
 
 def build_form_fields(rule_type: RuleType) -> tuple[list[FormField], list[FormField]]:

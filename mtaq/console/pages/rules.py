@@ -19,7 +19,6 @@ from mtaq.console.pages.forms import (
     build_test_fields,
     format_command,
     format_error,
-    get_rule_arguments,
     parse_arguments,
     parse_rule_form,
 )
@@ -31,7 +30,7 @@ from mtaq.console.rules.nouns import get_rule_noun
 from mtaq.console.schemas import Chip, RuleList, RuleRow
 from mtaq.model.masking import MASK
 from mtaq.model.times import utc_now
-from mtaq.state.rule import RuleType, secret_fields
+from mtaq.state.rule import RuleType, get_rule_arguments, secret_fields
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.store import TooManyRules
 

@@ -9,12 +9,13 @@ from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
 from mtaq.console.formatting import spell_count
-from mtaq.console.pages.forms import get_rule_arguments, parse_arguments
+from mtaq.console.pages.forms import parse_arguments
 from mtaq.console.pages.undo import redirect_with_flash
 from mtaq.console.pages.view import link, render_page
 from mtaq.console.problems import FieldError
 from mtaq.console.schemas import Headline
 from mtaq.model.times import utc_now
+from mtaq.state.rule import get_rule_arguments
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.rules.dkim import Algorithm, generate, parse_key_fields
 from mtaq.state.rules.token import SCOPES

@@ -14,7 +14,7 @@ from mtaq.model.masking import mask_properties
 from mtaq.model.times import utc_now
 from mtaq.state.database import Database, Versions, run_with_database
 from mtaq.state.rows import to_json
-from mtaq.state.rule import Argument, Row, Rule, RuleType, declared_arguments, restore_secrets
+from mtaq.state.rule import Argument, Row, Rule, RuleType, get_rule_arguments, restore_secrets
 from mtaq.state.rule_set import build_live_rules
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.rules.dkim import generate, parse_key_fields
@@ -181,14 +181,7 @@ def _flatten(values: dict[str, Any]) -> dict[str, Any]:
 
 def list_input_fields(rule_type: RuleType) -> list[RuleField]:
     """Return the input fields of a rule type, with the common fields last."""
-    arguments = declared_arguments(rule_type.rule_class)
-    common_arguments = {name: arguments.pop(name) for name in declared_arguments(Rule)}
-    all_arguments = (
-        arguments
-        | dict(rule_type.arguments)
-        | {name: argument for name, argument in common_arguments.items() if name not in rule_type.exclude}
-    )
-    return [_build_field(name, argument) for name, argument in all_arguments.items()]
+    return [_build_field(name, argument) for name, argument in get_rule_arguments(rule_type).items()]
 
 
 def _build_field(name: str, argument: Argument) -> RuleField:

@@ -101,15 +101,3 @@ __all__ = [
     "Transcript",
     "TranscriptLine",
 ]
-
-# Former names.
-DeadGroup = DeadLetterGroup
-Dialogue = Transcript
-DialogueLine = TranscriptLine
-EntryList = RuleList
-EntryRow = RuleRow
-MessageStory = TraceDetails
-Now = Dashboard
-ReportAnswer = ReportTable
-SiteAnswer = SiteDetails
-StoryStep = TraceRow

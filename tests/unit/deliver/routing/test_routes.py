@@ -11,14 +11,14 @@ import pytest
 
 from mtaq.config import DeliverOptions, load
 from mtaq.config.errors import ConfigErrors
-from mtaq.console.pages.forms import format_command, get_rule_arguments, parse_arguments
+from mtaq.console.pages.forms import format_command, parse_arguments
 from mtaq.console.rules.editing import build_rule, format_rule_row
 from mtaq.deliver.routing.limits import possible_limits, route_limits
 from mtaq.deliver.routing.router import Route, build_smarthost_route
 from mtaq.deliver.routing.sender import replace_sender
 from mtaq.smtp.client_commands import Transaction
 from mtaq.state.database import Database
-from mtaq.state.rule import restore_secrets
+from mtaq.state.rule import get_rule_arguments, restore_secrets
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.rules.flood import find_flood_pattern
 from mtaq.state.rules.route import RouteRule, default_route, match_route
