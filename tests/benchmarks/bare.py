@@ -1,6 +1,7 @@
-"""The least that says 250 behind a confirm: no syntax, limits, JSON or log. It shows how much there is to gain.
+"""A minimal SMTP server that replies 250 after the publisher confirm: an upper bound for mtaq's intake rate.
 
-As a program: ``python -m tests.benchmarks.bare ADDRESS PORT``. It understands smtp-source and nobody else.
+It has no parsing, limits, JSON or logging, and works only with smtp-source.
+Usage: ``python -m tests.benchmarks.bare ADDRESS PORT``.
 """
 
 from __future__ import annotations
@@ -14,16 +15,16 @@ from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.broker import RabbitMQBroker
 from mtaq.model.queue_message import QueueMessage, QueueSpec
 from mtaq.runtime.loop import run_in_loop
-from tests.benchmarks.front_door import InboundRelay
+from tests.benchmarks.external_intake import ExternalIntake
 
 
-class BareIntake(InboundRelay):
-    """One process of this program."""
+class BareIntake(ExternalIntake):
+    """Runs this module in a single process."""
 
     name = "bare"
 
     def start(self) -> None:
-        """Start it and wait until it listens."""
+        """Start the server and wait until it listens."""
         self._run([sys.executable, "-m", __name__, self._node.address, str(self.port)], {})
 
 

@@ -1,6 +1,6 @@
-"""mtaq against its peers in one table. The ratio is the result, because it also holds on a busy machine.
+"""Compare mtaq with other mail servers in one table. Ratios hold even on a busy machine, unlike absolute rates.
 
-The servers of a row are loaded in turn, and its ratio is the median over the rounds.
+The servers of a row are measured alternately, and the row shows the median ratio over the rounds.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from tests.benchmarks import plan
 from tests.benchmarks.load import Case
 from tests.benchmarks.measure import Measurement, Server
 from tests.benchmarks.peers import PeerFailed
-from tests.benchmarks.report import of_case
+from tests.benchmarks.report import group_by_server
 
 HEADING = """\
 | work | peer | peer | mtaq | ratio (rounds) | CPU time: peer | mtaq |
 |---|---|---|---|---|---|---|"""
 
-#: Messages that go alone, one after the other.
-_ALONE = 100
-#: Before each of them: a relay still syncs, logs and cleans up when the sink has the message.
+#: The number of messages that the latency row sends, one at a time.
+_LATENCY_MESSAGES = 100
+#: The pause before each one, because a relay still syncs, logs and cleans up after the sink has the previous message.
 _IDLE_S = 0.05
 
 
@@ -65,7 +65,7 @@ ROWS = {
 }
 
 
-def compared(
+def run_comparison(
     names: Collection[str],
     *,
     sessions: int,
@@ -73,9 +73,9 @@ def compared(
     messages: int | None,
     load_s: float,
     baseline: Path | None,
-    say: Callable[[str], None],
+    print_line: Callable[[str], None],
 ) -> Iterator[tuple[str, Measurement]]:
-    """Measure the rows called *names*, *say* each line of the table, and yield each measurement with its row's name.
+    """Measure the rows in *names*, print the table, and yield each measurement with the name of its row.
 
     Raises:
         LoadFailed: A message was not accepted.
@@ -86,20 +86,24 @@ def compared(
         with plan.running(what, _SERVERS[what], sessions=sessions, variant=variant, baseline=baseline) as running:
             for name, row in group:
                 if name == "latency":
-                    for line in _alone(running.servers, messages=min(messages or _ALONE, _ALONE)):
-                        say(line)
+                    for line in _measure_latency(
+                        running.servers, messages=min(messages or _LATENCY_MESSAGES, _LATENCY_MESSAGES)
+                    ):
+                        print_line(line)
                     continue
                 case = Case(row.size_kb * 1024, row.reuse, sessions, None, variant.recipients, variant.production)
-                done = list(plan.in_turn(running.servers, case, rounds=rounds, messages=messages, load_s=load_s))
-                for line in _rows(row.title, done, case):
-                    say(line)
+                measurements = list(
+                    plan.measure_alternately(running.servers, case, rounds=rounds, messages=messages, load_s=load_s)
+                )
+                for line in _format_rows(row.title, measurements, case):
+                    print_line(line)
                 if what == "cluster":
-                    say(_cost_of_sharing(*of_case(done, case).values()))
-                yield from ((name, measurement) for measurement in done)
+                    print_line(_format_database_overhead(*group_by_server(measurements, case).values()))
+                yield from ((name, measurement) for measurement in measurements)
 
 
-def _rows(what: str, done: Sequence[Measurement], case: Case) -> Iterator[str]:
-    servers = of_case(done, case)
+def _format_rows(what: str, measurements: Sequence[Measurement], case: Case) -> Iterator[str]:
+    servers = group_by_server(measurements, case)
     *_, own = servers.values()
     for name, runs in servers.items():
         if runs is own:
@@ -115,7 +119,7 @@ def _rows(what: str, done: Sequence[Measurement], case: Case) -> Iterator[str]:
         )
 
 
-def _cost_of_sharing(sqlite: Sequence[Measurement], postgresql: Sequence[Measurement]) -> str:
+def _format_database_overhead(sqlite: Sequence[Measurement], postgresql: Sequence[Measurement]) -> str:
     """Compare the CPU time per message, including work that is put off until after the load."""
 
     def cpu_us(run: Measurement, *prefixes: str) -> float:
@@ -139,24 +143,24 @@ def _cost_of_sharing(sqlite: Sequence[Measurement], postgresql: Sequence[Measure
     return "\n".join(lines)
 
 
-def _alone(servers: Sequence[Server], *, messages: int) -> Iterator[str]:
-    """How long one message takes on an idle relay, from EHLO to the sink's count."""
+def _measure_latency(servers: Sequence[Server], *, messages: int) -> Iterator[str]:
+    """Yield the table rows for one message's latency through an idle relay, from EHLO to arrival at the sink."""
     durations_s: dict[str, list[float]] = {server.name: [] for server in servers}
     for _ in range(messages):
         for server in servers:
-            durations_s[server.name].append(_one_message_s(server))
+            durations_s[server.name].append(_time_one_message_s(server))
     *peers, (_, own_ms) = [(name, median(values) * 1000) for name, values in durations_s.items()]
     for name, peer_ms in peers:
         yield f"| one message alone | {name} | {peer_ms:.1f} ms | {own_ms:.1f} ms | {own_ms / peer_ms:.2f} | | |"
 
 
-def _one_message_s(server: Server) -> float:
+def _time_one_message_s(server: Server) -> float:
     time.sleep(_IDLE_S)
     server.begin()
     with contextlib.closing(socket.create_connection(("127.0.0.1", server.port), timeout=30)) as client:
         replies = client.makefile("rb")
         _expect(replies.readline(), b"220")
-        began = time.monotonic()
+        started_at = time.monotonic()
         for command in (b"EHLO load.test", b"MAIL FROM:<sender@load.test>", b"RCPT TO:<one@destination.test>", b"DATA"):
             client.sendall(command + b"\r\n")
             while (line := replies.readline())[3:4] == b"-":
@@ -164,11 +168,11 @@ def _one_message_s(server: Server) -> float:
             _expect(line, b"354" if command == b"DATA" else b"250")
         client.sendall(b"From: <sender@load.test>\r\nSubject: one\r\n\r\n" + b"One line of text.\r\n" * 50 + b".\r\n")
         _expect(replies.readline(), b"250")
-        ended = server.wait_done(1)
+        finished_at = server.wait_done(1)
         client.sendall(b"QUIT\r\n")
-    return ended - began
+    return finished_at - started_at
 
 
 def _expect(line: bytes, code: bytes) -> None:
     if not line.startswith(code):
-        raise PeerFailed(f"{code.decode()} was expected, not {line.decode(errors='replace').strip()!r}")
+        raise PeerFailed(f"expected {code.decode()}, not {line.decode(errors='replace').strip()!r}")

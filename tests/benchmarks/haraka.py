@@ -1,6 +1,6 @@
-"""Haraka that writes to a RabbitMQ queue: the same promise as mtaq's, 250 once the quorum queue has confirmed.
+"""Haraka with mtaq's guarantee: it replies 250 once a RabbitMQ quorum queue has confirmed the message.
 
-Its plugin is ours, after Haraka's own ``queue/rabbitmq_amqplib``, which says 250 before the confirm.
+The plugin is modelled on Haraka's ``queue/rabbitmq_amqplib``, which does not wait for the confirm.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from tests.benchmarks.front_door import InboundRelay
+from tests.benchmarks.external_intake import ExternalIntake
 from tests.support.peers_haraka import CONNECTION, PROGRAM, can_run_haraka
 from tests.support.rabbitmq import RabbitNode
 
@@ -44,7 +44,7 @@ exports.hook_queue = (next, connection) => {
 """
 
 
-class HarakaIntake(InboundRelay):
+class HarakaIntake(ExternalIntake):
     """One process per core, like mtaq. It logs to a file at the default level."""
 
     name = "haraka"
@@ -63,6 +63,6 @@ class HarakaIntake(InboundRelay):
         (self._directory / "plugins" / "rabbitmq.js").write_text(_PLUGIN)
 
     def start(self) -> None:
-        """Start it and wait until it listens."""
+        """Start Haraka and wait until it listens."""
         node = shutil.which("node") or "node"
         self._run([node, str(PROGRAM), "-c", str(self._directory)], {"BROKER": self._node.address, "QUEUE": self.name})

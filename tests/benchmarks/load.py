@@ -1,4 +1,4 @@
-"""The load: Postfix's ``smtp-source``, the same for every server."""
+"""The load generator, Postfix's ``smtp-source``, which is the same for every server."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ PROGRAM = program_path("smtp-source")
 
 
 class LoadFailed(Exception):
-    """A server refused, or ``smtp-source`` could not go on."""
+    """The server rejected a message, or ``smtp-source`` failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """What is sent.
+    """The parameters of a load.
 
     Attributes:
-        size_bytes: Of the body; the header section comes on top.
-        reuse: All messages of a session over one connection; else a connection for each.
-        sessions: At the same time.
-        file: The message to send; ``None`` for one that smtp-source makes.
-        recipients: Per message.
+        size_bytes: The body size, without headers.
+        reuse: Whether a session sends all its messages over one connection, instead of one connection per message.
+        sessions: The number of concurrent sessions.
+        file: The message to send, or ``None`` to have smtp-source generate one.
+        recipients: The number of recipients per message.
         starttls: Whether to use STARTTLS, and therefore ``tls_source`` in place of smtp-source.
     """
 
@@ -46,13 +46,13 @@ class Case:
 
 @dataclass(frozen=True, slots=True)
 class Sent:
-    """A load that ended well: every message was answered 250.
+    """A completed load, in which every message was accepted.
 
     Attributes:
-        began: On the monotonic clock.
-        seconds: From its start to the last answer.
-        cpu_s: Processor time of ``smtp-source``.
-        peak_bytes: Its memory.
+        began: The start time, on the monotonic clock.
+        seconds: The time from the start to the last reply.
+        cpu_s: The load generator's CPU time.
+        peak_bytes: The load generator's peak memory.
     """
 
     began: float
@@ -62,11 +62,10 @@ class Sent:
 
 
 def send(port: int, case: Case, messages: int) -> Sent:
-    """
-    Send *messages* messages to 127.0.0.1 and wait until all are answered.
+    """Send *messages* messages to *port* on 127.0.0.1, and wait for all replies.
 
     Raises:
-        LoadFailed: One was not answered 250.
+        LoadFailed: A message was not accepted.
     """
     command = [PROGRAM, "-s", str(case.sessions), "-m", str(messages)]
     command += ["-F", str(case.file)] if case.file else ["-l", str(case.size_bytes)]
@@ -88,7 +87,7 @@ def send(port: int, case: Case, messages: int) -> Sent:
         seconds = time.monotonic() - began
         process.returncode = os.waitstatus_to_exitcode(status)
         output.seek(0)
-        told = output.read().decode(errors="replace")
-    if process.returncode or told:
-        raise LoadFailed(f"smtp-source ({case}) ended with {process.returncode}: {told.strip()[-500:]}")
+        error_text = output.read().decode(errors="replace")
+    if process.returncode or error_text:
+        raise LoadFailed(f"smtp-source ({case}) exited with status {process.returncode}: {error_text.strip()[-500:]}")
     return Sent(began, seconds, usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024)

@@ -1,4 +1,4 @@
-"""One measurement: a load on one server, what it took, and what it cost whom."""
+"""Measure one load on one server: throughput, and the CPU time and memory of each process group."""
 
 from __future__ import annotations
 
@@ -8,46 +8,46 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from tests.benchmarks.load import Case, send
-from tests.benchmarks.processes import Groups, cpu_s, forget_peaks, machine_time, peak_bytes
+from tests.benchmarks.processes import Groups, cpu_s, machine_time, peak_bytes, reset_peaks
 
-#: A server is at rest when its processes use less than this share of a core.
-_REST_SHARE = 0.1
-_REST_LOOK_S = 0.2
-_REST_LOOKS = 3
-_REST_DEADLINE_S = 30.0
+#: A server is idle when its processes use less than this fraction of a core.
+_IDLE_CPU_SHARE = 0.1
+_IDLE_POLL_S = 0.2
+_IDLE_POLLS = 3
+_IDLE_TIMEOUT_S = 30.0
 
 
 class Server(Protocol):
-    """What is measured; it runs all the time, idle while another one is loaded."""
+    """A server under test. It keeps running, idle, while the others are measured."""
 
     name: str
     port: int
 
     def groups(self) -> Groups:
-        """Return the processes that work for it, under the names of the report."""
+        """Return the server's process groups, keyed by their names in the report."""
 
     def begin(self) -> None:
-        """Note what there is before the load."""
+        """Start counting messages for a new load."""
 
     def wait_done(self, messages: int) -> float:
-        """Wait until *messages* messages are where they should be, and return when the last came (monotonic)."""
+        """Wait until *messages* messages have arrived, and return the monotonic time of the last arrival."""
 
     def collect(self) -> int:
-        """Return how many messages there are since ``begin``; what is in the way of the next load is removed."""
+        """Return the number of messages since ``begin``, and clean up for the next load."""
 
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """One load on one server.
+    """The result of one load on one server.
 
     Attributes:
-        arrived: Messages counted at the end; more than *messages* when some came twice.
-        seconds: From the first connection to the last 250 (intake), or to the last message at the sink (relay).
-        cpu_us: Processor time per message of each group of processes meanwhile, in microseconds.
-        cpu_after_us: Likewise from then until all were at rest again.
-        peak_bytes: Peak memory of each group.
-        other_share: Share of the machine that was used by anything else: the kernel's threads, and strangers.
-        stolen_share: Share of the machine that its host took away.
+        arrived: The final message count, which exceeds *messages* if there were duplicates.
+        seconds: The time from the first connection to the last 250 (intake) or the last arrival at the sink (relay).
+        cpu_us: Each process group's CPU time per message during that time.
+        cpu_after_us: The same for the time from then until all groups were idle.
+        peak_bytes: Each group's peak memory.
+        other_share: The fraction of the machine's CPU time used by kernel threads and unrelated processes.
+        stolen_share: The fraction taken by the hypervisor (steal time).
     """
 
     server: str
@@ -63,30 +63,29 @@ class Measurement:
 
     @property
     def per_s(self) -> float:
-        """Messages a second."""
+        """Messages per second."""
         return self.messages / self.seconds
 
 
 def measure(server: Server, case: Case, messages: int) -> Measurement:
-    """
-    Load *server* with *messages* messages, from rest to rest.
+    """Send *messages* messages to an idle *server*, and wait until it is idle again.
 
     Raises:
-        LoadFailed: A message was not answered 250.
+        LoadFailed: A message was not accepted.
     """
     server.begin()
     groups = server.groups()
-    forget_peaks(groups.values())
-    machine, before = machine_time(), _used(groups)
+    reset_peaks(groups.values())
+    machine, before = machine_time(), _cpu_by_group(groups)
     sent = send(server.port, case, messages)
-    ended = server.wait_done(messages)
-    used, machine_after = _used(groups), machine_time()
-    seconds = max(ended, sent.began + sent.seconds) - sent.began
+    finished_at = server.wait_done(messages)
+    used, machine_after = _cpu_by_group(groups), machine_time()
+    seconds = max(finished_at, sent.began + sent.seconds) - sent.began
     peaks = {name: peak_bytes(group) for name, group in groups.items()}
     wait_rest(groups)
-    rested = _used(groups)
+    used_when_idle = _cpu_by_group(groups)
     arrived = server.collect()
-    os.sync()  # what one server left to be written must not slow down the next
+    os.sync()  # one server's dirty pages must not slow down the next
     wait_rest(groups)
     cpu = {name: used[name] - before[name] for name in groups} | {"smtp-source": sent.cpu_s}
     available_s = seconds * (os.cpu_count() or 1)
@@ -97,14 +96,14 @@ def measure(server: Server, case: Case, messages: int) -> Measurement:
         arrived=arrived,
         seconds=seconds,
         cpu_us=_per_message(cpu, messages),
-        cpu_after_us=_per_message({name: rested[name] - used[name] for name in groups}, messages),
+        cpu_after_us=_per_message({name: used_when_idle[name] - used[name] for name in groups}, messages),
         peak_bytes=peaks | {"smtp-source": sent.peak_bytes},
         other_share=max(0.0, machine_after.busy - machine.busy - sum(cpu.values())) / available_s,
         stolen_share=(machine_after.stolen - machine.stolen) / available_s,
     )
 
 
-def _used(groups: Groups) -> dict[str, float]:
+def _cpu_by_group(groups: Groups) -> dict[str, float]:
     return {name: cpu_s(group) for name, group in groups.items()}
 
 
@@ -113,11 +112,11 @@ def _per_message(seconds: dict[str, float], messages: int) -> dict[str, float]:
 
 
 def wait_rest(groups: Groups) -> None:
-    """Wait until *groups* hardly work any more; half a minute at most."""
-    deadline = time.monotonic() + _REST_DEADLINE_S
-    quiet, last = 0, sum(_used(groups).values())
-    while quiet < _REST_LOOKS and time.monotonic() < deadline:
-        time.sleep(_REST_LOOK_S)
-        now = sum(_used(groups).values())
-        quiet = quiet + 1 if now - last < _REST_SHARE * _REST_LOOK_S else 0
+    """Wait up to 30 seconds for *groups* to become idle."""
+    deadline = time.monotonic() + _IDLE_TIMEOUT_S
+    idle_polls, last = 0, sum(_cpu_by_group(groups).values())
+    while idle_polls < _IDLE_POLLS and time.monotonic() < deadline:
+        time.sleep(_IDLE_POLL_S)
+        now = sum(_cpu_by_group(groups).values())
+        idle_polls = idle_polls + 1 if now - last < _IDLE_CPU_SHARE * _IDLE_POLL_S else 0
         last = now

@@ -1,7 +1,4 @@
-"""The sink, which also shows what load and machine can do at all; and what starting and stopping a peer takes.
-
-A peer that does not start, or loses messages, raises ``PeerFailed``.
-"""
+"""The SMTP sinks that receive relayed mail, and helpers to start and stop other servers ("peers")."""
 
 from __future__ import annotations
 
@@ -25,39 +22,38 @@ from tests.support.programs import program_path
 PACKAGE = "postfix"
 
 SINK_PROGRAM = program_path("smtp-sink")
-#: The user of Debian's package; a program started by root becomes it.
+#: The Debian package's account, which programs started as root switch to.
 USER = "postfix"
 
-_START_S = 30.0
-_LOOK_S = 0.01
-#: Between looks for a single message, whose way is timed.
-_CLOSE_LOOK_S = 0.0002
-#: Without a single new message for this long, a relay is taken to have lost some.
-_STALLED_S = 60.0
+_START_TIMEOUT_S = 30.0
+_POLL_S = 0.01
+#: The polling interval when measuring a single message's latency.
+_LATENCY_POLL_S = 0.0002
+#: If nothing arrives for this long, the remaining messages are considered lost.
+_STALL_TIMEOUT_S = 60.0
 
 
 class PeerFailed(Exception):
     """A peer did not start, or lost messages."""
 
 
-def wait_listening(port: int, process: subprocess.Popen[bytes], told: Callable[[], str]) -> None:
-    """
-    Wait until *process* listens on *port*.
+def wait_listening(port: int, process: subprocess.Popen[bytes], read_log: Callable[[], str]) -> None:
+    """Wait until *process* listens on *port*.
 
     Raises:
-        PeerFailed: It ended, or takes too long; *told* gives its log.
+        PeerFailed: The process exited or the wait timed out. The message includes the end of ``read_log()``.
     """
-    deadline = time.monotonic() + _START_S
+    deadline = time.monotonic() + _START_TIMEOUT_S
     while True:
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1):
             return
         if process.poll() is not None or time.monotonic() > deadline:
-            raise PeerFailed(f"{process.args!r} does not listen: {told()[-2000:]}")
-        time.sleep(_LOOK_S)
+            raise PeerFailed(f"{process.args!r} is not listening: {read_log()[-2000:]}")
+        time.sleep(_POLL_S)
 
 
 def end(process: subprocess.Popen[bytes], *, wait_s: float = 10.0) -> None:
-    """Stop a process that leads a group of its own, and whatever else is in the group."""
+    """Terminate a process group leader, then kill the rest of its group."""
     if process.poll() is None:
         process.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -68,7 +64,7 @@ def end(process: subprocess.Popen[bytes], *, wait_s: float = 10.0) -> None:
 
 
 class SmtpSink:
-    """``smtp-sink``: takes every message and forgets it. On its own it is the ceiling of this load on this machine."""
+    """Postfix's ``smtp-sink``, which discards all mail. Measured alone, it gives the machine's upper bound."""
 
     name = "smtp-sink"
 
@@ -76,11 +72,11 @@ class SmtpSink:
         self.port = free_port()
         self._counter = directory / "smtp-sink.count"
         self._sessions = sessions
-        self._kept = directory / "smtp-sink.kept"
-        self._process = self._started("-c")
-        self._before = 0
+        self._capture_directory = directory / "smtp-sink.kept"
+        self._process = self._spawn("-c")
+        self._initial_count = 0
 
-    def _started(self, *options: str) -> subprocess.Popen[bytes]:
+    def _spawn(self, *options: str) -> subprocess.Popen[bytes]:
         command = [SINK_PROGRAM, *options, "-m", str(max(256, 4 * self._sessions))]
         command += ["-u", USER] if os.geteuid() == 0 else []
         with self._counter.open("wb") as output:
@@ -89,68 +85,67 @@ class SmtpSink:
             )
 
     def start(self) -> None:
-        """Wait until it listens."""
+        """Wait until the sink listens."""
         wait_listening(self.port, self._process, self._counter.read_text)
 
     def stop(self) -> None:
-        """Stop it."""
+        """Stop the sink."""
         end(self._process)
 
     def groups(self) -> Groups:
-        """Its one process."""
+        """Return the sink's process."""
         return {"smtp-sink": Group((self._process.pid,))}
 
     def begin(self) -> None:
-        """Count from here."""
-        self._before = self._count()
+        """Start counting messages for a new load."""
+        self._initial_count = self._count()
 
     def wait_done(self, messages: int) -> float:
-        """
-        Wait until *messages* more have come; return when the last did, to a hundredth of a second, and more exactly
-        for a single one.
+        """Wait for *messages* messages since ``begin``, and return the monotonic time of the last arrival.
+
+        The resolution is 10 ms, or 0.2 ms for a single message.
 
         Raises:
-            PeerFailed: Nothing has come for a minute.
+            PeerFailed: No message has arrived for a minute.
         """
-        last, came_at = -1, time.monotonic()
+        last, progress_at = -1, time.monotonic()
         while (count := self.collect()) < messages:
             if count != last:
-                last, came_at = count, time.monotonic()
-            elif time.monotonic() - came_at > _STALLED_S:
-                raise PeerFailed(f"{count} of {messages} messages came to the sink")
-            time.sleep(_LOOK_S if messages > 1 else _CLOSE_LOOK_S)
+                last, progress_at = count, time.monotonic()
+            elif time.monotonic() - progress_at > _STALL_TIMEOUT_S:
+                raise PeerFailed(f"{count} of {messages} messages reached the sink")
+            time.sleep(_POLL_S if messages > 1 else _LATENCY_POLL_S)
         return time.monotonic()
 
     def collect(self) -> int:
-        """Return how many messages have come since ``begin``."""
-        return self._count() - self._before
+        """Return the number of messages received since ``begin``."""
+        return self._count() - self._initial_count
 
     def expect(self, text: bytes, send: Callable[[], object]) -> None:
-        """
-        Look into one message, which *send* sends; then forget and count as before.
+        """Capture the message that *send* sends and check that it contains *text*, then resume counting.
 
         Raises:
-            PeerFailed: It came without *text*, or not at all.
+            PeerFailed: No such message arrived.
         """
-        self._kept.mkdir(exist_ok=True)
+        self._capture_directory.mkdir(exist_ok=True)
         if os.geteuid() == 0:
-            shutil.chown(self._kept, USER)
+            shutil.chown(self._capture_directory, USER)
         end(self._process)
-        self._process = self._started("-d", f"{self._kept}/%H")
+        self._process = self._spawn("-d", f"{self._capture_directory}/%H")
         self.start()
         send()
-        deadline = time.monotonic() + _START_S
-        while not any(text in file.read_bytes() for file in self._kept.iterdir()):
+        deadline = time.monotonic() + _START_TIMEOUT_S
+        while not any(text in file.read_bytes() for file in self._capture_directory.iterdir()):
             if time.monotonic() > deadline:
-                raise PeerFailed(f"no message with {text.decode()} came to the sink")
-            time.sleep(_LOOK_S)
+                raise PeerFailed(f"no message with {text.decode()} reached the sink")
+            time.sleep(_POLL_S)
         end(self._process)
-        shutil.rmtree(self._kept)
-        self._process = self._started("-c")
+        shutil.rmtree(self._capture_directory)
+        self._process = self._spawn("-c")
         self.start()
 
     def _count(self) -> int:
-        # It writes "sess=1 quit=1 mesg=1\r" after each message and each session.
+        # smtp-sink writes "sess=1 quit=1 mesg=1\r" after each message and each session.
         with self._counter.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - 200))
             counts: list[bytes] = re.findall(rb"mesg=(\d+)\r", file.read())
@@ -158,7 +153,7 @@ class SmtpSink:
 
 
 class RecipientSink(SmtpSink):
-    """``recipient_sink``, for what smtp-sink cannot do. A message has arrived once all its *recipients* have.
+    """``recipient_sink.py``, which counts a message once all its *recipients* have arrived.
 
     With *certificate*, a PEM file that includes the key, it accepts only signed mail, after STARTTLS.
     """
@@ -167,7 +162,7 @@ class RecipientSink(SmtpSink):
         self._arguments = [str(recipients), *([str(certificate)] if certificate else [])]
         super().__init__(directory, sessions=0)
 
-    def _started(self, *options: str) -> subprocess.Popen[bytes]:
+    def _spawn(self, *options: str) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-IS", str(Path(__file__).with_name("recipient_sink.py")), str(self.port)]
         with self._counter.open("wb") as output:
             return subprocess.Popen([*command, *self._arguments], stdout=output, stderr=output, start_new_session=True)

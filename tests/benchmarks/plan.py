@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.benchmarks.bare import BareIntake
-from tests.benchmarks.checks import MtaqChecks, write_signed, zones
+from tests.benchmarks.checks import MtaqChecks, write_signed_message, zones
 from tests.benchmarks.haraka import HarakaIntake
 from tests.benchmarks.load import Case, send
 from tests.benchmarks.measure import Measurement, Server, measure
@@ -24,7 +24,7 @@ from tests.support.dns_thread import running_dns
 from tests.support.postgresql import running_server
 from tests.support.rabbitmq import RabbitNode, running_node
 
-#: The servers, in the order in which they are loaded; one that has nothing to do with a benchmark is left out of it.
+#: The servers of each benchmark, in the order in which they are measured.
 SERVERS = {
     "intake": ("smtp-sink", "postfix-hold", "postfix", "haraka", "bare", "baseline", "mtaq"),
     "relay": ("smtp-sink", "postfix", "baseline", "mtaq"),
@@ -33,7 +33,7 @@ SERVERS = {
     "cluster": ("mtaq", "mtaq-postgresql"),
 }
 
-#: How long one load lasts, about. Short ones before it warm up, and tell how many messages that takes.
+#: The approximate duration of a load. Short trial loads warm the server up and determine the number of messages.
 LOAD_S = 10.0
 _TRIAL_S = 1.0
 _FIRST_MESSAGES = 100
@@ -42,12 +42,12 @@ _WARM_UP_MESSAGES = 1000
 
 @dataclass(frozen=True, slots=True)
 class Running:
-    """What runs while a benchmark does.
+    """The running servers of a benchmark.
 
     Attributes:
-        servers: To be loaded in turn.
-        node: mtaq's RabbitMQ node; ``None`` when mtaq is not measured.
-        message: Writes the file of a body's size in bytes that is sent; ``None`` where smtp-source makes messages.
+        servers: The servers to measure, in order.
+        node: The RabbitMQ node, or ``None`` if no server uses one.
+        message: Writes a message with the given body size in bytes, or is ``None`` if smtp-source generates messages.
     """
 
     servers: Sequence[Server]
@@ -79,13 +79,13 @@ PLAIN = Variant()
 def running(
     what: str, names: Sequence[str], *, sessions: int, variant: Variant = PLAIN, baseline: Path | None = None
 ) -> Iterator[Running]:
-    """Start those of the servers of a benchmark that *names* says; afterwards nothing of them is left."""
+    """Start the servers in *names* that belong to the benchmark *what*. Stop them and delete their files on exit."""
     names = [name for name in SERVERS[what] if name in names and (baseline or name != "baseline")]
     with contextlib.ExitStack() as stack:
         directory = Path(
             stack.enter_context(tempfile.TemporaryDirectory(prefix="mtaq-bench-", ignore_cleanup_errors=True))
         )
-        directory.chmod(0o711)  # Postfix's user goes through it
+        directory.chmod(0o711)  # the Postfix user must be able to traverse it
         certificate = _create_certificate(directory) if variant.production else None
         sink: SmtpSink
         if variant.production or variant.recipients > 1:
@@ -97,9 +97,9 @@ def running(
         servers: list[Server] = [sink] if "smtp-sink" in names else []
         peers = [name for name in names if name.startswith("postfix")]
         if peers and not can_run_postfix():
-            print("postfix is left out: to start one of our own takes root", file=sys.stderr)
+            print("skipping Postfix: a private instance requires root", file=sys.stderr)
         elif peers:
-            servers += [_postfix(stack, what, name, directory, sessions, sink, certificate) for name in peers]
+            servers += [_start_postfix(stack, what, name, directory, sessions, sink, certificate) for name in peers]
         node = None
         for name in names:
             if name == "smtp-sink" or name in peers:
@@ -121,10 +121,10 @@ def running(
         if what == "signing":
             for server in servers:
                 sink.expect(b"DKIM-Signature:", partial(send, server.port, Case(1024, False, 1), 1))
-        yield Running(servers, node, partial(write_signed, directory) if what == "checks" else None)
+        yield Running(servers, node, partial(write_signed_message, directory) if what == "checks" else None)
 
 
-def _postfix(
+def _start_postfix(
     stack: contextlib.ExitStack,
     what: str,
     name: str,
@@ -199,23 +199,22 @@ def _create_server(
     return MtaqIntake(directory, node, baseline=baseline)
 
 
-def in_turn(
+def measure_alternately(
     servers: Sequence[Server], case: Case, *, rounds: int, messages: int | None, load_s: float = LOAD_S
 ) -> Iterator[Measurement]:
-    """
-    Load each server, then each again, *rounds* times.
+    """Measure each server once per round.
 
     Args:
-        servers: All running.
-        case: What is sent.
+        servers: The running servers.
+        case: The parameters of the load.
         rounds: At least 1.
-        messages: In each load; ``None`` for as many as the server takes in *load_s* seconds.
+        messages: The number per load, or ``None`` for as many as the server accepts in *load_s* seconds.
         load_s: The approximate duration of a load.
 
     Raises:
-        LoadFailed: A message was not answered 250.
+        LoadFailed: A message was not accepted.
     """
-    counts = [messages or _messages_for(server, case, load_s) for server in servers]
+    counts = [messages or _calibrate_message_count(server, case, load_s) for server in servers]
     if messages and rounds > 1:  # no trial has warmed them up, and Haraka's JIT compiler needs it
         for server in servers:
             measure(server, case, min(messages, _WARM_UP_MESSAGES))
@@ -224,7 +223,7 @@ def in_turn(
             yield measure(server, case, count)
 
 
-def _messages_for(server: Server, case: Case, load_s: float) -> int:
+def _calibrate_message_count(server: Server, case: Case, load_s: float) -> int:
     rate = measure(server, case, _FIRST_MESSAGES).per_s
     rate = measure(server, case, max(_FIRST_MESSAGES, int(rate * _TRIAL_S))).per_s
     return max(_FIRST_MESSAGES, int(rate * load_s))

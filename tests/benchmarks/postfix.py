@@ -1,4 +1,4 @@
-"""A Postfix of our own, on a port and in a folder of its own; an installed Postfix service is left alone."""
+"""A private Postfix instance with its own port and directory. The system's Postfix service is not touched."""
 
 from __future__ import annotations
 
@@ -15,10 +15,9 @@ from tests.support.instance import free_port
 
 _DAEMONS = Path("/usr/lib/postfix/sbin")
 
-#: Common to both uses. Whatever would hold Postfix back here and is not part of its promise is out of the way: no DNS,
-#: no reverse names, no pause of a second when mail comes in faster than it leaves, processes that live longer. Kept is
-#: what makes it safe: a message is on disk (fsync) before it is answered 250. It logs to a file, as mtaq does.
-_MAIN = """\
+#: Tuned for speed: no DNS or reverse lookups, no inflow delay, and long-lived processes. Durability is unchanged:
+#: Postfix syncs a message to disk before it replies 250. It logs to a file, as mtaq does.
+_MAIN_CF = """\
 compatibility_level = 3.6
 queue_directory = {directory}/queue
 data_directory = {directory}/data
@@ -41,7 +40,7 @@ in_flow_delay = 0s
 biff = no
 """
 
-_MASTER = """\
+_MASTER_CF = """\
 127.0.0.1:{port} inet n - n - - smtpd
 cleanup unix n - n - 0 cleanup
 qmgr unix n - n 300 1 qmgr
@@ -65,12 +64,12 @@ postlog unix-dgram n - n - 1 postlogd
 
 
 def can_run_postfix() -> bool:
-    """May a Postfix of our own be started? Its master must be root."""
+    """Return whether Postfix is installed and can be started, which requires root."""
     return os.geteuid() == 0 and (_DAEMONS / "master").exists()
 
 
 class Postfix:
-    """A Postfix instance of our own, in one folder that its user can enter."""
+    """A private Postfix instance. The Postfix user must be able to traverse *directory*."""
 
     name = "postfix"
 
@@ -83,42 +82,41 @@ class Postfix:
         for name in ("conf", "queue", "data"):
             (self.directory / name).mkdir(parents=True)
         shutil.chown(self.directory / "data", USER)
-        main = _MAIN.format(directory=self.directory, processes=max(100, 4 * sessions))
+        main = _MAIN_CF.format(directory=self.directory, processes=max(100, 4 * sessions))
         (self._configuration / "main.cf").write_text(main + settings)
-        (self._configuration / "master.cf").write_text(_MASTER.format(port=self.port))
+        (self._configuration / "master.cf").write_text(_MASTER_CF.format(port=self.port))
 
     def start(self) -> None:
-        """Start it and wait until it listens."""
+        """Start Postfix and wait until it listens."""
         with (self.directory / "output").open("wb") as output:
             self._process = subprocess.Popen(
                 ["postfix", "-c", str(self._configuration), "start-fg"],
                 stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
             )  # fmt: skip
-        wait_listening(self.port, self._process, self._told)
+        wait_listening(self.port, self._process, self._read_log)
 
     def stop(self) -> None:
-        """Stop it and all its processes."""
+        """Stop all Postfix processes."""
         if self._process is not None:
-            started = descendants(self._process.pid)
+            children = descendants(self._process.pid)
             end(self._process)
-            for pid in started:
+            for pid in children:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
 
     def groups(self) -> Groups:
-        """Everything below its master."""
+        """Return the Postfix process tree."""
         assert self._process is not None
         return {"postfix": Group((self._process.pid,), tree=True)}
 
-    def _told(self) -> str:
+    def _read_log(self) -> str:
         return "".join(path.read_text() for path in (self.directory / "output", self.log) if path.exists())
 
 
 class PostfixHold(Postfix):
-    """Postfix that accepts and keeps: each message is put on hold, so that nothing works on it any more.
+    """Postfix that puts every message on hold: its minimum work for a 250, like mtaq without a consumer.
 
-    That is the least it can do for a 250, and what a queue without a consumer is for mtaq. Nothing is deleted between
-    two loads: ext4 goes around the inodes of what was deleted in the last minutes, which halves Postfix's rate.
+    Nothing is deleted between loads, because ext4 skips recently freed inodes, which halves Postfix's rate.
     """
 
     name = "postfix-hold"
@@ -128,15 +126,15 @@ class PostfixHold(Postfix):
         self._before = 0
 
     def begin(self) -> None:
-        """Count from here."""
+        """Start counting messages for a new load."""
         self._before = self._count()
 
     def wait_done(self, messages: int) -> float:
-        """What was answered 250 is there."""
+        """Return immediately: an accepted message is already queued."""
         return 0.0
 
     def collect(self) -> int:
-        """Return how many messages are on hold since ``begin``."""
+        """Return the number of messages put on hold since ``begin``."""
         return self._count() - self._before
 
     def _count(self) -> int:
@@ -144,32 +142,32 @@ class PostfixHold(Postfix):
 
 
 class PostfixDiscard(Postfix):
-    """Postfix that accepts and works on its queue, with the least work there is: everything is discarded."""
+    """Postfix that processes its queue with the cheapest transport, ``discard``."""
 
     def __init__(self, directory: Path, *, sessions: int) -> None:
         super().__init__(directory, sessions=sessions, settings="default_transport = discard\n")
         self._offset = 0
 
     def begin(self) -> None:
-        """Count from here."""
+        """Start counting messages for a new load."""
         self._offset = self.log.stat().st_size if self.log.exists() else 0
 
     def wait_done(self, messages: int) -> float:
-        """What was answered 250 is there."""
+        """Return immediately: an accepted message is already queued."""
         return 0.0
 
     def collect(self) -> int:
-        """Return how many messages were discarded since ``begin``, as its log says."""
+        """Return the number of messages logged as discarded since ``begin``."""
         with self.log.open("rb") as log:
             log.seek(self._offset)
             return sum(b" status=sent (" in line for line in log)
 
 
 class PostfixRelay(Postfix):
-    """Postfix that passes everything on to a sink, with as many connections as there are sessions.
+    """Postfix that relays all mail to a sink, over at most *sessions* connections.
 
-    It does not keep connections: handing one over through its cache takes it longer than a new one to this machine.
-    With a *certificate*, it uses STARTTLS on both sides and does keep them, which saves the handshake.
+    Connection caching is off, because it is slower than a new loopback connection. With a *certificate*, Postfix uses
+    STARTTLS on both sides and does cache connections, which saves the handshake.
     """
 
     def __init__(
@@ -190,11 +188,11 @@ class PostfixRelay(Postfix):
         self._sink = sink
 
     def groups(self) -> Groups:
-        """Itself and the sink."""
+        """Return the processes of Postfix and the sink."""
         return {**super().groups(), **self._sink.groups()}
 
     def begin(self) -> None:
-        """Count at the sink from here."""
+        """Start counting messages at the sink."""
         self._sink.begin()
 
     def wait_done(self, messages: int) -> float:
@@ -202,5 +200,5 @@ class PostfixRelay(Postfix):
         return self._sink.wait_done(messages)
 
     def collect(self) -> int:
-        """Return how many came to the sink."""
+        """Return the number of messages that reached the sink."""
         return self._sink.collect()

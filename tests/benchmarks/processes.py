@@ -1,7 +1,6 @@
-"""What processes cost, read from /proc: processor time, memory at its peak, and how busy the machine was beside.
+"""Read the CPU time and memory of processes, and the machine's total CPU time, from /proc.
 
-A process that ends while it is watched is not lost: its time is its parent's children's time, so a tree is counted as
-a whole. Nothing raises on a process that is gone.
+A process tree's CPU time includes children that have exited. No function raises for a process that no longer exists.
 """
 
 from __future__ import annotations
@@ -19,44 +18,44 @@ _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """Processes that are counted together.
+    """Processes that are measured together.
 
     Attributes:
-        pids: Process ids.
-        tree: Count what they start as well, also what has ended since.
+        pids: The process IDs.
+        tree: Whether to include their descendants, even those that have exited.
     """
 
     pids: tuple[int, ...]
     tree: bool = False
 
     def members(self) -> set[int]:
-        """Return the ids of the living processes."""
-        found = set(self.pids)
+        """Return the process IDs, with those of running descendants if ``tree`` is set."""
+        result = set(self.pids)
         if self.tree:
-            found.update(*(descendants(pid) for pid in self.pids))
-        return found
+            result.update(*(descendants(pid) for pid in self.pids))
+        return result
 
 
 Groups = Mapping[str, Group]
 
 
 def descendants(pid: int) -> set[int]:
-    """Return the ids of everything that *pid* started, and what they started, that still lives."""
+    """Return the IDs of the running descendants of *pid*."""
     children: dict[int, list[int]] = {}
     for entry in os.listdir("/proc"):
         if entry.isdigit() and (stat := _stat(int(entry))):
             children.setdefault(int(stat[1]), []).append(int(entry))
-    found: set[int] = set()
-    todo = [pid]
-    while todo:
-        new = children.get(todo.pop(), [])
-        found.update(new)
-        todo += new
-    return found
+    result: set[int] = set()
+    pending = [pid]
+    while pending:
+        new = children.get(pending.pop(), [])
+        result.update(new)
+        pending += new
+    return result
 
 
 def cpu_s(group: Group) -> float:
-    """Return the processor seconds that *group* has used so far, user and system."""
+    """Return the user and system CPU time that *group* has used so far."""
     ticks = 0
     for pid in group.members():
         stat = _stat(pid)
@@ -66,8 +65,8 @@ def cpu_s(group: Group) -> float:
     return ticks / _TICKS_PER_S
 
 
-def forget_peaks(groups: Iterable[Group]) -> None:
-    """Begin to note the peak memory of every member anew."""
+def reset_peaks(groups: Iterable[Group]) -> None:
+    """Reset the peak memory counter of every process in *groups*."""
     for group in groups:
         for pid in group.members():
             with contextlib.suppress(OSError):
@@ -75,12 +74,12 @@ def forget_peaks(groups: Iterable[Group]) -> None:
 
 
 def peak_bytes(group: Group) -> int:
-    """Return the peaks of *group*'s members, added up; memory that they share counts once for each."""
+    """Return the sum of the peak memory of *group*'s processes. Shared memory counts once per process."""
     return sum(memory_bytes(pid, "VmHWM") for pid in group.members())
 
 
 def memory_bytes(pid: int, field: str) -> int:
-    """Return a field of ``/proc/PID/status``: ``VmRSS``, ``VmHWM``; 0 when the process is gone."""
+    """Return a field of ``/proc/PID/status``, such as ``VmRSS`` or ``VmHWM``, or 0 if the process has exited."""
     with contextlib.suppress(OSError):
         for line in Path(f"/proc/{pid}/status").read_text().splitlines():
             if line.startswith(field + ":"):
@@ -89,9 +88,9 @@ def memory_bytes(pid: int, field: str) -> int:
 
 
 def peak_while_running(process: subprocess.Popen[bytes]) -> int:
-    """Wait for *process*, and return the most memory that it had, in bytes.
+    """Wait for *process* to exit, and return its peak memory in bytes.
 
-    ``ru_maxrss`` does not say that: it begins with the memory of whoever started the process.
+    ``ru_maxrss`` is unsuitable, because it starts at the parent's memory usage.
     """
     peak = 0
     while process.poll() is None:
@@ -102,11 +101,11 @@ def peak_while_running(process: subprocess.Popen[bytes]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class MachineTime:
-    """Seconds since the machine started, all cores together.
+    """CPU seconds since boot, summed over all cores.
 
     Attributes:
-        busy: Spent on anything at all.
-        stolen: Taken away by the host of a virtual machine.
+        busy: User, system and interrupt time.
+        stolen: Time taken by the hypervisor.
     """
 
     busy: float
@@ -114,14 +113,14 @@ class MachineTime:
 
 
 def machine_time() -> MachineTime:
-    """Return the counters of this moment."""
+    """Return the current counters."""
     with Path("/proc/stat").open() as file:
         user, nice, system, _idle, _iowait, irq, softirq, stolen = map(int, file.readline().split()[1:9])
     return MachineTime((user + nice + system + irq + softirq) / _TICKS_PER_S, stolen / _TICKS_PER_S)
 
 
 def _stat(pid: int) -> list[str]:
-    """Return the fields of ``/proc/PID/stat`` behind the name, or nothing."""
+    """Return the fields of ``/proc/PID/stat`` after the command name, or an empty list if the process has exited."""
     with contextlib.suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return []

@@ -38,15 +38,15 @@ class _Sink:
                     return False
                 pending += data
             *lines, pending = pending.split(b"\r\n")
-            verb, replies = b"", []
+            command, replies = b"", []
             for line in lines:
-                verb = line[:4].upper()
-                recipients = 0 if verb == b"MAIL" else recipients + (verb == b"RCPT")
-                replies.append(_reply(verb, needs_tls))
+                command = line[:4].upper()
+                recipients = 0 if command == b"MAIL" else recipients + (command == b"RCPT")
+                replies.append(_reply(command, needs_tls))
             connection.sendall(b"".join(replies))
-            if verb in (b"QUIT", b"STAR"):
-                return verb == b"STAR"
-            if verb == b"DATA" and not needs_tls:
+            if command in (b"QUIT", b"STAR"):
+                return command == b"STAR"
+            if command == b"DATA" and not needs_tls:
                 pending = self._receive(connection, recipients)
 
     def _receive(self, connection: socket.socket, recipients: int) -> bytes:
@@ -67,14 +67,14 @@ class _Sink:
         return tail[end + 5 :]
 
 
-def _reply(verb: bytes, needs_tls: bool) -> bytes:
-    if verb == b"EHLO":
+def _reply(command: bytes, needs_tls: bool) -> bytes:
+    if command == b"EHLO":
         return b"250-sink.test\r\n250-PIPELINING\r\n" + b"250-STARTTLS\r\n" * needs_tls + b"250 8BITMIME\r\n"
-    if verb == b"QUIT":
+    if command == b"QUIT":
         return b"221 2.0.0 Bye\r\n"
     if needs_tls:
-        return b"220 2.0.0 Ready\r\n" if verb == b"STAR" else b"530 5.7.0 STARTTLS first\r\n"
-    return b"354 Go ahead\r\n" if verb == b"DATA" else b"250 2.0.0 Ok\r\n"
+        return b"220 2.0.0 Ready\r\n" if command == b"STAR" else b"530 5.7.0 STARTTLS first\r\n"
+    return b"354 Go ahead\r\n" if command == b"DATA" else b"250 2.0.0 Ok\r\n"
 
 
 def main() -> None:

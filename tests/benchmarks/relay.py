@@ -1,6 +1,6 @@
-"""mtaq as it is measured: ``mtaq receive`` or ``mtaq run`` with default settings, on a private RabbitMQ node.
+"""The mtaq configurations under test: ``mtaq receive`` or ``mtaq run`` with default settings, on a private broker.
 
-It replies 250 once the quorum queue has confirmed the message, and logs to a file at the default level.
+mtaq replies 250 once the quorum queue has confirmed the message, and logs to a file at the default level.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _QUEUE = "mail"
 
 
 class Mtaq:
-    """One instance and its node; without a node, it uses the embedded queue."""
+    """An mtaq instance on a RabbitMQ node, or on the embedded queue if *node* is ``None``."""
 
     name = "mtaq"
 
@@ -39,29 +39,29 @@ class Mtaq:
             directory, self._address, command=command, name="mtaq", **{"rabbitmq_inbox": _QUEUE, **options}
         )
         if "smtp_threads" not in options:
-            del self._relay.options["smtp-threads"]  # it has as many processes as it chooses itself
+            del self._relay.options["smtp-threads"]  # use the default number of workers
         if baseline is not None:
             self.name = "baseline"
             self._relay.environment["PYTHONPATH"] = str(baseline / ".venv" / "compiled")
         self.port = self._relay.port
 
     def start(self) -> None:
-        """Start it and wait until it takes mail."""
+        """Start mtaq and wait until it is ready."""
         self._relay.start()
         self._relay.wait_ready()
 
     def stop(self) -> None:
-        """Stop it."""
+        """Stop mtaq."""
         self._relay.cleanup()
 
     def run(self, *arguments: str) -> None:
-        """Run a verb with its configuration."""
+        """Run an ``mtaq`` subcommand with this instance's configuration."""
         self._relay.write_configuration()
         command = [*self._relay.python, "-m", "mtaq", *arguments, "--config", str(self._relay.configuration)]
         subprocess.run(command, check=True, capture_output=True, cwd=ROOT, env=os.environ | self._relay.environment)
 
     def groups(self) -> Groups:
-        """Its workers by what they do, its supervisor, and the node."""
+        """Return the workers by role, the supervisor and RabbitMQ."""
         process = self._relay.process
         assert process is not None
         workers = {f"mtaq {role}": tuple(self._relay.worker_pids(role)) for role in ("receive", "deliver")}
@@ -72,12 +72,12 @@ class Mtaq:
         return groups
 
     def events(self, name: str) -> list[dict[str, Any]]:
-        """Return what it has logged under *name*."""
+        """Return the logged events called *name*."""
         return self._relay.events(name)
 
 
 def messages_purged(node: RabbitNode, queue: str) -> int:
-    """Empty *queue*, and return how many messages were in it."""
+    """Purge *queue*, and return the number of messages removed."""
 
     async def purge() -> int:
         connection = await aiormq.connect(node.address)
@@ -90,26 +90,26 @@ def messages_purged(node: RabbitNode, queue: str) -> int:
 
 
 class MtaqIntake(Mtaq):
-    """Reception alone: the inbox fills, nobody consumes it."""
+    """Inbound SMTP only, with no consumer on the inbox."""
 
     def __init__(self, directory: Path, node: RabbitNode, **options: object) -> None:
         super().__init__(directory, node, command="receive", **options)
 
     def begin(self) -> None:
-        """Nothing is there."""
+        """Do nothing: ``collect`` has emptied the inbox."""
 
     def wait_done(self, messages: int) -> float:
-        """What was answered 250 is there."""
+        """Return immediately: an accepted message is already queued."""
         return 0.0
 
     def collect(self) -> int:
-        """Empty the inbox; the node tells how many messages that were."""
+        """Purge the inbox, and return the number of messages removed."""
         assert self._node is not None
         return messages_purged(self._node, _QUEUE)
 
 
 class MtaqRelay(Mtaq):
-    """Reception and delivery, inbox and outbox the same queue; everything goes to a sink."""
+    """A relay that delivers all mail to a sink, with one queue as both inbox and outbox."""
 
     def __init__(self, directory: Path, node: RabbitNode | None, *, sink: SmtpSink, **options: object) -> None:
         options = {"rabbitmq_outbox": _QUEUE, "smtp_sink_address": "127.0.0.1", "smtp_sink_port": sink.port} | options
@@ -117,11 +117,11 @@ class MtaqRelay(Mtaq):
         self._sink = sink
 
     def groups(self) -> Groups:
-        """Its own and the sink."""
+        """Return the processes of the relay and the sink."""
         return {**super().groups(), **self._sink.groups()}
 
     def begin(self) -> None:
-        """Count at the sink from here."""
+        """Start counting messages at the sink."""
         self._sink.begin()
 
     def wait_done(self, messages: int) -> float:
@@ -129,7 +129,7 @@ class MtaqRelay(Mtaq):
         return self._sink.wait_done(messages)
 
     def collect(self) -> int:
-        """Return how many came to the sink."""
+        """Return the number of messages that reached the sink."""
         return self._sink.collect()
 
 
@@ -166,7 +166,7 @@ class MtaqScript(MtaqRelay):
         )
 
     def stop(self) -> None:
-        """Stop both."""
+        """Stop the script, then the relay."""
         if self._script is not None:
             end(self._script)
         super().stop()

@@ -1,4 +1,4 @@
-"""What the measurements say: a table for people, JSON for comparing runs. Medians, because runs disturb each other."""
+"""Format measurements as a table or as JSON. Tables show medians, because individual runs are noisy."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ from tests.benchmarks.measure import Measurement
 from tests.support.rabbitmq import RabbitNode
 
 
-def machine_facts(node: RabbitNode | None) -> dict[str, Any]:
-    """Return what a reader must know to compare: processor, memory, kernel, file system, versions."""
+def describe_machine(node: RabbitNode | None) -> dict[str, Any]:
+    """Return the hardware and the software versions, which are needed to compare results."""
     return {
-        "cpu": _field(Path("/proc/cpuinfo"), "model name") or platform.machine(),
+        "cpu": _read_proc_field(Path("/proc/cpuinfo"), "model name") or platform.machine(),
         "cores": os.cpu_count(),
-        "memory_bytes": int(_field(Path("/proc/meminfo"), "MemTotal").split()[0]) * 1024,
+        "memory_bytes": int(_read_proc_field(Path("/proc/meminfo"), "MemTotal").split()[0]) * 1024,
         "kernel": platform.release(),
         "python": " ".join(sys.version.split()),
-        "build": build(),
+        "build": describe_build(),
         "rabbitmq": node.ctl("version").strip() if node is not None else None,
-        "postfix": _told("postconf", "-h", "mail_version"),
+        "postfix": _command_output("postconf", "-h", "mail_version"),
     }
 
 
-def build() -> str:
-    """Return which mtaq is measured, on which build of Python."""
-    version = _told(sys.executable, "-m", "mtaq", "version")
+def describe_build() -> str:
+    """Describe the mtaq and Python builds under test."""
+    version = _command_output(sys.executable, "-m", "mtaq", "version")
     return f"{version}; Python of {sys.base_prefix}, built {platform.python_build()[1]} by {platform.python_compiler()}"
 
 
-def _field(path: Path, name: str) -> str:
+def _read_proc_field(path: Path, name: str) -> str:
     for line in path.read_text().splitlines():
         key, _, value = line.partition(":")
         if key.strip() == name:
@@ -46,25 +46,25 @@ def _field(path: Path, name: str) -> str:
     return ""
 
 
-def _told(*command: str) -> str | None:
+def _command_output(*command: str) -> str | None:
     try:
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
     except (OSError, subprocess.CalledProcessError):
         return None
 
 
-def of_case(measurements: Sequence[Measurement], case: Case) -> dict[str, list[Measurement]]:
-    """Return the measurements of *case* by server, in the order they were made."""
-    found: dict[str, list[Measurement]] = {}
+def group_by_server(measurements: Sequence[Measurement], case: Case) -> dict[str, list[Measurement]]:
+    """Return the measurements of *case* by server, in chronological order."""
+    by_server: dict[str, list[Measurement]] = {}
     for measurement in measurements:
         if measurement.case == case:
-            found.setdefault(measurement.server, []).append(measurement)
-    return found
+            by_server.setdefault(measurement.server, []).append(measurement)
+    return by_server
 
 
-def case_lines(measurements: Sequence[Measurement], case: Case) -> list[str]:
-    """Return the table of one case."""
-    servers = of_case(measurements, case)
+def format_case(measurements: Sequence[Measurement], case: Case) -> list[str]:
+    """Return the lines of the table for one case."""
+    servers = group_by_server(measurements, case)
     peers = {name: median(run.per_s for run in runs) for name, runs in servers.items() if name.startswith("postfix")}
     lines = [f"{case}"]
     for name, runs in servers.items():
@@ -78,36 +78,36 @@ def case_lines(measurements: Sequence[Measurement], case: Case) -> list[str]:
             after = median(run.cpu_after_us.get(group, 0.0) for run in runs)
             peak = median(run.peak_bytes[group] for run in runs)
             lines.append(f"      {group:<16}{cpu:>8,.0f} µs{after:>8,.0f} µs after{peak / 2**20:>8,.0f} MB")
-        lines.append(f"      {'together':<16}{median(sum(run.cpu_us.values()) for run in runs):>8,.0f} µs")
+        lines.append(f"      {'total':<16}{median(sum(run.cpu_us.values()) for run in runs):>8,.0f} µs")
         other, stolen = (
             100 * max(values) for values in zip(*((r.other_share, r.stolen_share) for r in runs), strict=True)
         )
-        lines.append(f"      anything else    {other:>6.1f} % of the machine, host {stolen:.1f} %, at most")
+        lines.append(f"      other processes  {other:>6.1f} % of the machine, steal time {stolen:.1f} % (max)")
         if any(run.arrived != run.messages for run in runs):
             lines.append(
-                f"      counted          {sum(r.arrived for r in runs)} for {sum(r.messages for r in runs)} sent"
+                f"      arrived          {sum(r.arrived for r in runs)} of {sum(r.messages for r in runs)} sent"
             )
     return lines
 
 
 def as_json(
-    what: str, measurements: Sequence[Measurement], machine: dict[str, Any], *, began_at: datetime
+    what: str, measurements: Sequence[Measurement], machine: dict[str, Any], *, started_at: datetime
 ) -> dict[str, Any]:
-    """Return everything, each run for itself."""
-    date = began_at.isoformat(timespec="seconds")
-    return {"what": what, "date": date, "machine": machine, "runs": [run_facts(run) for run in measurements]}
+    """Return the JSON report of one benchmark, with every run."""
+    date = started_at.isoformat(timespec="seconds")
+    return {"what": what, "date": date, "machine": machine, "runs": [run_as_json(run) for run in measurements]}
 
 
-def of_several(
-    measurements: Sequence[tuple[str, Measurement]], machine: dict[str, Any], *, began_at: datetime
+def comparison_as_json(
+    measurements: Sequence[tuple[str, Measurement]], machine: dict[str, Any], *, started_at: datetime
 ) -> dict[str, Any]:
-    """Return a comparison over several benchmarks, each run with the name of its own."""
-    runs = [{"benchmark": what, **run_facts(run)} for what, run in measurements]
-    return {"what": "compare", "date": began_at.isoformat(timespec="seconds"), "machine": machine, "runs": runs}
+    """Return the JSON report of ``compare``, in which each run names its row."""
+    runs = [{"benchmark": what, **run_as_json(run)} for what, run in measurements]
+    return {"what": "compare", "date": started_at.isoformat(timespec="seconds"), "machine": machine, "runs": runs}
 
 
-def run_facts(run: Measurement) -> dict[str, Any]:
-    """Return one run."""
+def run_as_json(run: Measurement) -> dict[str, Any]:
+    """Return the JSON object for one run."""
     return {
         "server": run.server,
         "size_bytes": run.case.size_bytes,
@@ -125,9 +125,9 @@ def run_facts(run: Measurement) -> dict[str, Any]:
     }
 
 
-def write_json(directory: Path, report: dict[str, Any], *, began_at: datetime) -> Path:
-    """Write *report* to a file of its own in *folder*."""
+def write_json(directory: Path, report: dict[str, Any], *, started_at: datetime) -> Path:
+    """Write *report* to a timestamped file in *directory*, and return its path."""
     directory.mkdir(parents=True, exist_ok=True)
-    path = directory / f"{report['what']}-{began_at:%Y%m%d-%H%M%S}.json"
+    path = directory / f"{report['what']}-{started_at:%Y%m%d-%H%M%S}.json"
     path.write_text(json.dumps(report, indent=1) + "\n")
     return path

@@ -1,4 +1,4 @@
-"""Relays that sign what they pass on, RSA with 2048 bits: mtaq with a key of its own, Postfix with OpenDKIM."""
+"""Relays that sign with 2048-bit RSA DKIM keys: mtaq, and Postfix with OpenDKIM."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Syslog no
 
 
 class PostfixSigning(PostfixRelay):
-    """Postfix that has OpenDKIM sign, and refuses for now what that does not answer."""
+    """Postfix with the OpenDKIM milter. It defers mail if the milter is unavailable."""
 
     name = "postfix-opendkim"
 
@@ -43,7 +43,7 @@ class PostfixSigning(PostfixRelay):
         self._milter: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start both."""
+        """Start OpenDKIM, then Postfix."""
         settings, output = self.directory / "opendkim.conf", self.directory / "opendkim.output"
         (self.directory / "opendkim.pem").write_bytes(private_pem(rsa_key(2048)))
         settings.write_text(
@@ -57,13 +57,13 @@ class PostfixSigning(PostfixRelay):
         super().start()
 
     def stop(self) -> None:
-        """Stop both."""
+        """Stop Postfix, then OpenDKIM."""
         super().stop()
         if self._milter is not None:
             end(self._milter)
 
     def groups(self) -> Groups:
-        """OpenDKIM as well."""
+        """Return the processes of Postfix, the sink and OpenDKIM."""
         assert self._milter is not None
         return {**super().groups(), "opendkim": Group((self._milter.pid,), tree=True)}
 

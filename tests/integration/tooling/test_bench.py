@@ -114,7 +114,7 @@ def test_bench_reports_every_server_and_message_and_cleans_up(directory: Path, b
     assert find_processes(directory) == []
 
 
-@pytest.mark.skipif(not can_run_postfix(), reason="needs a Postfix of our own, which takes root")
+@pytest.mark.skipif(not can_run_postfix(), reason="a private Postfix requires root")
 @pytest.mark.long
 def test_bench_compare_prints_ratio_for_each_competing_server(directory: Path) -> None:
     process = start_bench(directory, "compare", "--quick")

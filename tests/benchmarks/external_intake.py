@@ -1,4 +1,4 @@
-"""Another program that takes mail and writes it to a quorum queue of mtaq's node."""
+"""The base class of the intake servers, other than mtaq, that publish mail to a RabbitMQ quorum queue."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support.ports import free_port
 from tests.support.rabbitmq import RabbitNode
 
 
-class InboundRelay:
-    """One process, its output in a file; the queue has its name."""
+class ExternalIntake:
+    """A server process that logs to a file and publishes to the queue called ``name``."""
 
     name: str
 
@@ -37,12 +37,12 @@ class InboundRelay:
         wait_listening(self.port, self._process, self._output.read_text)
 
     def stop(self) -> None:
-        """Stop it."""
+        """Stop the server."""
         if self._process is not None:
             end(self._process)
 
     def groups(self) -> Groups:
-        """Itself and the node."""
+        """Return the processes of the server and of RabbitMQ."""
         assert self._process is not None
         return {self.name: Group((self._process.pid,), tree=True), "rabbitmq": self._node_group()}
 
@@ -50,12 +50,12 @@ class InboundRelay:
         return Group((int((self._node.directory / "pid").read_text()),), tree=True)
 
     def begin(self) -> None:
-        """Nothing is there."""
+        """Do nothing: ``collect`` has emptied the queue."""
 
     def wait_done(self, messages: int) -> float:
-        """What was answered 250 is there."""
+        """Return immediately: an accepted message is already queued."""
         return 0.0
 
     def collect(self) -> int:
-        """Empty its queue; the node tells how many messages that were."""
+        """Purge the queue, and return the number of messages removed."""
         return messages_purged(self._node, self.name)

@@ -1,6 +1,6 @@
-"""A newsletter from a template and a CSV file, by ``mtaq.examples.newsletter``: on RabbitMQ, then embedded.
+"""Send personalized mail from a template and a CSV file with ``mtaq.examples.newsletter``, on both brokers.
 
-Delivery runs from the beginning on. The readers are at fifty domains, whose mail hosts are addresses of one sink.
+Delivery runs while the script publishes. The recipients are at 50 domains, whose MX hosts all point to one sink.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from tests.benchmarks.newsletter import Noted, address_of
+from tests.benchmarks.newsletter import SinkLog, mx_address
 from tests.benchmarks.processes import Group, cpu_s, memory_bytes, peak_while_running
 from tests.support.dns_thread import running_dns
 from tests.support.instance import ROOT, Relay, Sink
@@ -27,8 +27,8 @@ from tests.support.rabbitmq import running_node
 
 MESSAGES = 10_000
 DOMAINS = 50
-#: How long the delivery of one newsletter may take.
-LIMIT_S = 3600.0
+#: The time limit for delivering all messages.
+TIMEOUT_S = 3600.0
 TEMPLATE = {
     "envelope": "news@sender.test",
     "mime": {
@@ -41,17 +41,17 @@ TEMPLATE = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Letters:
-    """How it went on one kind of queue.
+class MailMergeResult:
+    """The measurements for one broker.
 
     Attributes:
         queue: ``rabbitmq`` or ``embedded``.
-        messages: Recipients that got theirs.
-        script_s: From the start of the script to its end.
-        script_mb: Its memory at the most.
-        delivery_s: From the start of the script to the last arrival.
-        delivery_mb: Memory of the largest delivery process at its peak.
-        delivery_cpu_ms: Processor time of delivery for a message.
+        messages: The number of recipients that received their message.
+        script_s: The script's run time.
+        script_mb: The script's peak memory.
+        delivery_s: The time from the start of the script to the last delivery.
+        delivery_mb: The peak memory of the largest delivery worker.
+        delivery_cpu_ms: The delivery workers' CPU time per message.
     """
 
     queue: str
@@ -63,26 +63,28 @@ class Letters:
     delivery_cpu_ms: float
 
 
-def measured(messages: int) -> Iterator[Letters]:
-    """Send *messages* on each kind of queue."""
+def run(messages: int) -> Iterator[MailMergeResult]:
+    """Send *messages* messages through each broker, and yield the results."""
     with running_node() as node:
-        yield _sent("rabbitmq", node.address, messages)
-    yield _sent("embedded", None, messages)
+        yield _measure_broker("rabbitmq", node.address, messages)
+    yield _measure_broker("embedded", None, messages)
 
 
-def _sent(queue: str, address: str | None, messages: int) -> Letters:
+def _measure_broker(queue: str, address: str | None, messages: int) -> MailMergeResult:
     with tempfile.TemporaryDirectory(prefix="mtaq-letters-", ignore_cleanup_errors=True) as name:
         directory = Path(name)
         address = address or f"embedded://{directory / 'queue'}"
         (directory / "news.json").write_text(json.dumps(TEMPLATE))
-        people = "".join(f"reader{each}@site{each % DOMAINS}.test,Reader {each},gold\n" for each in range(messages))
-        (directory / "people.csv").write_text(f"email,name,plan\n{people}")
+        csv_rows = "".join(
+            f"reader{number}@site{number % DOMAINS}.test,Reader {number},gold\n" for number in range(messages)
+        )
+        (directory / "people.csv").write_text(f"email,name,plan\n{csv_rows}")
         with contextlib.ExitStack() as stack:
             port, sites = free_port(), range(DOMAINS)
             zones = {f"site{n}.test": {"MX": [[10, f"mx.site{n}.test"]]} for n in sites}
-            zones |= {f"mx.site{n}.test": {"A": [address_of(n)]} for n in sites}
+            zones |= {f"mx.site{n}.test": {"A": [mx_address(n)]} for n in sites}
             dns = stack.enter_context(running_dns(zones))
-            sink = Sink(directory, *(f"--listen={address_of(n)}:{port}" for n in sites), keep=False)
+            sink = Sink(directory, *(f"--listen={mx_address(n)}:{port}" for n in sites), keep=False)
             stack.callback(sink.cleanup)
             sink.start()
             relay = Relay(
@@ -93,10 +95,12 @@ def _sent(queue: str, address: str | None, messages: int) -> Letters:
             stack.callback(relay.cleanup)
             relay.start()
             relay.wait_ready()
-            return _watched(queue, address, directory, relay, Noted(sink.noted), messages)
+            return _run_script(queue, address, directory, relay, SinkLog(sink.noted), messages)
 
 
-def _watched(queue: str, address: str, directory: Path, relay: Relay, noted: Noted, messages: int) -> Letters:
+def _run_script(
+    queue: str, address: str, directory: Path, relay: Relay, sink_log: SinkLog, messages: int
+) -> MailMergeResult:
     command = [
         sys.executable,
         "-m",
@@ -105,29 +109,29 @@ def _watched(queue: str, address: str, directory: Path, relay: Relay, noted: Not
         str(directory / "people.csv"),
     ]
     workers = relay.worker_pids("deliver")
-    began, idle_s = time.monotonic(), cpu_s(Group(tuple(workers)))
+    started_at, idle_s = time.monotonic(), cpu_s(Group(tuple(workers)))
     with (directory / "script.log").open("wb") as log:
         script = subprocess.Popen(command, cwd=ROOT, stdout=log, env=os.environ | {"MTAQ_RABBITMQ_ADDRESS": address})
     script_bytes = peak_while_running(script)
-    script_s = time.monotonic() - began
+    script_s = time.monotonic() - started_at
     assert script.returncode == 0, (directory / "script.log").read_text()
-    while len(set(noted.read())) < messages and time.monotonic() - began < LIMIT_S:
+    while len(set(sink_log.read())) < messages and time.monotonic() - started_at < TIMEOUT_S:
         time.sleep(0.1)
-    return Letters(
+    return MailMergeResult(
         queue=queue,
-        messages=len(set(noted.read())),
+        messages=len(set(sink_log.read())),
         script_s=round(script_s, 1),
         script_mb=script_bytes >> 20,
-        delivery_s=round(time.monotonic() - began, 1),
+        delivery_s=round(time.monotonic() - started_at, 1),
         delivery_mb=max(memory_bytes(pid, "VmHWM") for pid in workers) >> 20,
         delivery_cpu_ms=round(1000 * (cpu_s(Group(tuple(workers))) - idle_s) / messages, 1),
     )
 
 
-HEADING = "queue     delivered  script: s  per s   MB  to the end: s  per s   MB  processor: ms"
+HEADING = "queue     delivered  script: s  per s   MB    delivery: s  per s   MB        CPU: ms"
 
 
-def line(result: Letters) -> str:
+def format_row(result: MailMergeResult) -> str:
     """Return a row of the table under ``HEADING``."""
     rates = [round(result.messages / seconds) for seconds in (result.script_s, result.delivery_s)]
     return (
@@ -136,7 +140,7 @@ def line(result: Letters) -> str:
     )
 
 
-def as_json(results: list[Letters], *, began_at: datetime) -> dict[str, Any]:
-    """Return everything, for ``report.write_json``."""
-    began = began_at.isoformat(timespec="seconds")
-    return {"what": "letters", "date": began, "queues": [asdict(result) for result in results]}
+def as_json(results: list[MailMergeResult], *, started_at: datetime) -> dict[str, Any]:
+    """Return the results for ``report.write_json``."""
+    date = started_at.isoformat(timespec="seconds")
+    return {"what": "letters", "date": date, "queues": [asdict(result) for result in results]}
