@@ -80,7 +80,7 @@ OPENS_SOCKETS = {"open_connection", "open_unix_connection", "start_server", "sta
                  "sock_connect", "sock_accept", "socket", "socketpair", "fromfd"}  # fmt: skip
 MAY_OPEN_SOCKETS = {"net", "dns"}
 SINK = "sink"
-"""The mail host for tests stands outside of the program that it tests, and has its own sockets."""
+"""The test SMTP server is independent of the code that it tests, so it opens its own sockets."""
 
 
 def module_of(path: Path) -> str:

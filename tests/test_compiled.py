@@ -126,11 +126,11 @@ def test_class_with_post_init_keeps_dataclass_constructor() -> None:
 def test_no_interpreted_class_inherits_from_a_compiled_one() -> None:
     """Instantiating it would raise ``TypeError``."""
     modules = [each.name for each in pkgutil.walk_packages(mtaq.__path__, "mtaq.") if each.name != "mtaq.__main__"]
-    heirs = [
+    subclasses = [
         found
         for name in set(modules) - set(MODULES)
         for found in vars(importlib.import_module(name)).values()
         if isinstance(found, type) and found.__module__ == name
         if any(base.__module__ in MODULES for base in found.__bases__)
     ]
-    assert heirs == []
+    assert subclasses == []

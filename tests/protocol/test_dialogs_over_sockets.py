@@ -124,9 +124,9 @@ class SocketTransport:
     """One connection to the service."""
 
     def __init__(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, trust: ssl.SSLContext, taker: CountingBroker
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, trust: ssl.SSLContext, broker: CountingBroker
     ) -> None:
-        self._reader, self._writer, self._trust, self._taker = reader, writer, trust, taker
+        self._reader, self._writer, self._trust, self._broker = reader, writer, trust, broker
         self._greeting: list[str] | None = None
 
     async def send(self, data: bytes) -> None:
@@ -165,7 +165,7 @@ class SocketTransport:
 
     async def accepted(self) -> int:
         """Return the number of accepted messages."""
-        return len(self._taker.taken)
+        return len(self._broker.taken)
 
     async def asked(self) -> None:
         """Return ``None``: events are not visible over a socket."""
@@ -189,10 +189,10 @@ async def connected(
 ) -> AsyncIterator[SocketTransport]:
     """Run a service for one dialog, and connect to it, beginning with a PROXY header if there is one."""
     pem, trust = authority
-    taker, [listener] = CountingBroker(), listen(["127.0.0.1"], [0], implicit_tls=implicit_tls)
+    broker, [listener] = CountingBroker(), listen(["127.0.0.1"], [0], implicit_tls=implicit_tls)
     service = SmtpServer(
         IntakeOptions(inbox="inbox", server_id="test", broker_max_bytes=None),
-        facilities(taker, ConnectionSlots(directory / "slots", 10), event_log()[0]), slot_wait_s=1,
+        facilities(broker, ConnectionSlots(directory / "slots", 10), event_log()[0]), slot_wait_s=1,
     )  # fmt: skip
     misdeeds = AbuseTracker(counts=Counts(), state=State(), now=lambda: 0.0)
     service.logins = AuthHandler(abuse_tracker=misdeeds, events=event_log()[0], failure_delay_s=0)
@@ -204,7 +204,7 @@ async def connected(
     if implicit_tls:
         await writer.start_tls(trust, server_hostname="mx.test")
     try:
-        yield SocketTransport(reader, writer, trust, taker)
+        yield SocketTransport(reader, writer, trust, broker)
     finally:
         writer.transport.abort()
         await service.stop(1)

@@ -56,9 +56,9 @@ def republished(others: bytes, *, delayed: bool = False, **changes: object) -> b
 
 def test_all_properties_except_user_id_are_preserved() -> None:
     """RabbitMQ rejects a user ID that is not the publisher's."""
-    came = foreign(VALUES)
-    again = republished(extract_extra_properties(read_properties(came)))
-    assert again == struct.pack(">HHQH", 60, 0, 3, 0xFFFC - 16) + came[14:].replace(b"\x05guest", b"")
+    received = foreign(VALUES)
+    again = republished(extract_extra_properties(read_properties(received)))
+    assert again == struct.pack(">HHQH", 60, 0, 3, 0xFFFC - 16) + received[14:].replace(b"\x05guest", b"")
 
 
 def test_new_headers_override_and_delay_resets_timestamp_and_expiration() -> None:
@@ -79,9 +79,9 @@ def test_amqp_properties_set_by_mtaq_or_broker_are_not_preserved_as_foreign() ->
 
 @given(raw=st.binary(max_size=60), at=st.integers(14, 200), cut=st.integers(14, 250))
 def test_corrupt_saved_amqp_properties_raise_only_value_error(raw: bytes, at: int, cut: int) -> None:
-    came = foreign(VALUES)
-    broken = (came[:at] + raw + came[at + len(raw) :])[:cut]
-    extract_extra_properties(read_properties(came)._replace(payload=broken))
+    received = foreign(VALUES)
+    broken = (received[:at] + raw + received[at + len(raw) :])[:cut]
+    extract_extra_properties(read_properties(received)._replace(payload=broken))
     for each in (broken, raw):
         try:
             republished(each)

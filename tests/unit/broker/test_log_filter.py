@@ -33,13 +33,13 @@ def logged(clock: Clock) -> list[str]:
 
 @pytest.fixture
 def logger(clock: Clock, logged: list[str]) -> logging.Logger:
-    class Keep(logging.Handler):
+    class RecordingHandler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             logged.append(record.getMessage() + (" with traceback" if record.exc_info else ""))
 
     logger = logging.Logger("library")
     logger.addFilter(OutageFilter(clock))
-    logger.addHandler(Keep())
+    logger.addHandler(RecordingHandler())
     return logger
 
 

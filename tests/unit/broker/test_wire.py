@@ -74,11 +74,11 @@ class Wired:
         self.library = cast(Library, self.transport.protocol)
         self.wire = Wire(self.transport)
 
-    def hear(self, *marshalled: Any, cut: int = 0) -> None:
+    def receive(self, *marshalled: Any, cut: int = 0) -> None:
         """Receive frames on the channel, in chunks of *cut* bytes."""
-        self.hear_bytes(b"".join(frame.marshal(each, CHANNEL) for each in marshalled), cut=cut)
+        self.receive_bytes(b"".join(frame.marshal(each, CHANNEL) for each in marshalled), cut=cut)
 
-    def hear_bytes(self, data: bytes, cut: int = 0) -> None:
+    def receive_bytes(self, data: bytes, cut: int = 0) -> None:
         """Receive bytes in chunks of *cut* bytes."""
         for start in range(0, len(data), cut or len(data)):
             self.wire.data_received(data[start : start + (cut or len(data))])
@@ -101,7 +101,7 @@ async def test_deliveries_are_assembled_in_order_and_bypass_library(cut: int) ->
     wired.wire.set_handler(CHANNEL, DeliveryAssembler(lambda *delivered: found.append(delivered)).handle_frame)
     others = [Basic.ConsumeOk(consumer_tag="c"), Basic.Cancel(consumer_tag="c")]
     frames = [others[0], *delivery(1, b"one"), *delivery(2), *delivery(3, b"th", b"re", b"e", redelivered=True)]
-    wired.hear(*frames, others[1], cut=cut)
+    wired.receive(*frames, others[1], cut=cut)
     assert [(tag, again, properties.message_id, body) for tag, again, properties, body in found] == [
         (1, False, "m1", b"one"), (2, False, "m2", b""), (3, True, "m3", b"three"),
     ]  # fmt: skip
@@ -113,7 +113,7 @@ async def test_frames_of_channels_without_handler_go_to_library(cut: int) -> Non
     wired = Wired()
     wired.wire.set_handler(CHANNEL + 1, lambda kind, payload: pytest.fail("another channel"))
     frames: list[Frame | Heartbeat] = [*delivery(1, b"one"), Heartbeat()]
-    wired.hear(*frames, cut=cut)
+    wired.receive(*frames, cut=cut)
     assert wired.library.data == b"".join(frame.marshal(each, CHANNEL) for each in frames)
 
 
@@ -122,7 +122,7 @@ async def test_frames_of_channels_without_handler_go_to_library(cut: int) -> Non
 async def test_non_amqp_data_is_passed_to_library(noise: bytes, cut: int) -> None:
     wired = Wired()
     wired.wire.set_handler(CHANNEL, lambda kind, payload: kind == 8)
-    wired.hear_bytes(frame.marshal(Basic.ConsumeOk("c"), CHANNEL) + noise + HEARTBEAT_FRAME, cut=cut)
+    wired.receive_bytes(frame.marshal(Basic.ConsumeOk("c"), CHANNEL) + noise + HEARTBEAT_FRAME, cut=cut)
     expected = frame.marshal(Basic.ConsumeOk("c"), CHANNEL) + noise + HEARTBEAT_FRAME
     assert wired.library.data == expected
 
@@ -131,14 +131,14 @@ async def test_amqp_library_gets_heartbeats_while_fast_path_handles_all_frames(m
     """Otherwise it would close a busy connection as idle."""
     wired = Wired()
     wired.wire.set_handler(CHANNEL, lambda kind, payload: True)
-    wired.hear(*delivery(1, b"one"))
+    wired.receive(*delivery(1, b"one"))
     assert wired.library.data == b""
     loop = asyncio.get_running_loop()
     later = loop.time() + 2.0
     monkeypatch.setattr(loop, "time", lambda: later)
-    wired.hear(*delivery(2, b"two"))
+    wired.receive(*delivery(2, b"two"))
     assert wired.library.data == HEARTBEAT_FRAME
-    wired.hear(*delivery(3, b"three"))
+    wired.receive(*delivery(3, b"three"))
     assert wired.library.data == HEARTBEAT_FRAME
 
 
@@ -146,10 +146,10 @@ async def test_connection_blocked_is_tracked_and_forwarded() -> None:
     wired = Wired()
     notifications: list[Frame] = [commands.Connection.Blocked("memory"), commands.Connection.Unblocked()]
     for each, blocked in zip(notifications, (True, False), strict=True):
-        wired.hear_bytes(frame.marshal(each, 0))
+        wired.receive_bytes(frame.marshal(each, 0))
         assert wired.wire.is_blocked is blocked
     assert wired.library.data == b"".join(frame.marshal(each, 0) for each in notifications)
-    wired.hear_bytes(frame.marshal(notifications[0], 0))
+    wired.receive_bytes(frame.marshal(notifications[0], 0))
     wired.wire.connection_lost(None)
     assert not wired.wire.is_blocked
 
@@ -213,7 +213,7 @@ async def test_no_ack_is_sent_after_channel_closes(writer: Callable[[Wire, Chann
     ack(1)
     await asyncio.sleep(0.01)
     assert acks(wired.transport.sent) == [1]
-    wired.hear(CLOSE)
+    wired.receive(CLOSE)
     ack(2)
     await asyncio.sleep(0.01)
     next_ack = writer(wired.wire, cast(Channel, LibraryChannel()))
@@ -228,7 +228,7 @@ async def test_frames_after_channel_close_are_discarded(cut: int) -> None:
     wired = Wired()
     wired.wire.set_handler(CHANNEL, lambda kind, payload: False)
     opened, consuming = commands.Channel.OpenOk(), Basic.ConsumeOk("c")
-    wired.hear(CLOSE, *delivery(1, b"late"), commands.Channel.CloseOk(), opened, consuming, cut=cut)
+    wired.receive(CLOSE, *delivery(1, b"late"), commands.Channel.CloseOk(), opened, consuming, cut=cut)
     assert wired.library.data == b"".join(frame.marshal(each, CHANNEL) for each in (CLOSE, opened, consuming))
 
 
@@ -279,11 +279,11 @@ def outcomes(confirms: Iterable[asyncio.Future[Any]]) -> list[Any]:
 async def test_single_and_multiple_confirms_resolve_publishes(cut: int) -> None:
     publishing = Publishing()
     confirms = publishing.publish("a", "b", "c", "d", "e")
-    publishing.wired.hear(Basic.Ack(delivery_tag=2), cut=cut)
+    publishing.wired.receive(Basic.Ack(delivery_tag=2), cut=cut)
     assert outcomes(confirms) == [None, "stored", None, None, None]
-    publishing.wired.hear(Basic.Ack(delivery_tag=3, multiple=True), Basic.Nack(delivery_tag=4), cut=cut)
+    publishing.wired.receive(Basic.Ack(delivery_tag=3, multiple=True), Basic.Nack(delivery_tag=4), cut=cut)
     assert outcomes(confirms) == ["stored", "stored", "stored", "refused", None]
-    publishing.wired.hear(Basic.Ack(delivery_tag=1), Basic.Ack(delivery_tag=99), Basic.Ack(delivery_tag=5), cut=cut)
+    publishing.wired.receive(Basic.Ack(delivery_tag=1), Basic.Ack(delivery_tag=99), Basic.Ack(delivery_tag=5), cut=cut)
     assert outcomes(confirms)[4] == "stored"
     assert publishing.wired.library.data == b""
 
@@ -293,7 +293,7 @@ async def test_single_and_multiple_confirms_resolve_publishes(cut: int) -> None:
 async def test_returned_message_does_not_affect_other_publishes(pieces: tuple[bytes, ...], cut: int) -> None:
     publishing = Publishing()
     confirms = publishing.publish("a", "b", "c")
-    publishing.wired.hear(*returned("b", *pieces), Basic.Ack(delivery_tag=3, multiple=True), cut=cut)
+    publishing.wired.receive(*returned("b", *pieces), Basic.Ack(delivery_tag=3, multiple=True), cut=cut)
     assert outcomes(confirms) == ["stored", "returned", "stored"]
 
 
@@ -302,8 +302,8 @@ async def test_confirm_for_cancelled_publish_is_ignored() -> None:
     first, second, third = publishing.publish("a", "b", "c")
     first.cancel()
     second.cancel()
-    publishing.wired.hear(*returned("a", b"body"), *returned("unknown", b"body"))
-    publishing.wired.hear(Basic.Ack(delivery_tag=3, multiple=True))
+    publishing.wired.receive(*returned("a", b"body"), *returned("unknown", b"body"))
+    publishing.wired.receive(Basic.Ack(delivery_tag=3, multiple=True))
     assert third.result() == "stored"
 
 
@@ -312,7 +312,7 @@ async def test_message_can_be_republished_while_first_confirm_is_pending() -> No
     (first,) = publishing.publish("a")
     first.cancel()
     (second,) = publishing.publish("a")
-    publishing.wired.hear(Basic.Ack(delivery_tag=1), *returned("a", b"body"), Basic.Ack(delivery_tag=2))
+    publishing.wired.receive(Basic.Ack(delivery_tag=1), *returned("a", b"body"), Basic.Ack(delivery_tag=2))
     assert second.result() == "returned"
 
 
@@ -332,7 +332,7 @@ async def test_unconfirmed_publishes_fail_when_channel_closes(
 ) -> None:
     publishing = Publishing()
     first, second, third = publishing.publish("a", "b", "c")
-    publishing.wired.hear(Basic.Ack(delivery_tag=1))
+    publishing.wired.receive(Basic.Ack(delivery_tag=1))
     second.cancel()
     close_channel(publishing.library.closing)
     await asyncio.sleep(0)
@@ -344,7 +344,7 @@ async def test_unconfirmed_publishes_fail_when_channel_closes(
 async def test_channel_is_closed_as_soon_as_broker_close_arrives() -> None:
     publishing = Publishing()
     close = commands.Channel.Close(reply_code=406, reply_text="PRECONDITION_FAILED", class_id=60, method_id=40)
-    publishing.wired.hear(close)
+    publishing.wired.receive(close)
     assert publishing.channel.is_closed
     assert publishing.wired.library.data == frame.marshal(close, CHANNEL)
 
@@ -355,8 +355,8 @@ async def test_each_publish_has_its_own_deadline() -> None:
         publishing.channel.publish(publish_method("", "q"), publishing._header(name), b"body", name, now + wait_s)
         for name, wait_s in (("a", 0.01), ("b", 86400), ("c", 0.05))
     )
-    publishing.wired.hear(Basic.Ack(delivery_tag=1))
+    publishing.wired.receive(Basic.Ack(delivery_tag=1))
     with pytest.raises(TimeoutError):
         await late
-    publishing.wired.hear(Basic.Ack(delivery_tag=3, multiple=True))
+    publishing.wired.receive(Basic.Ack(delivery_tag=3, multiple=True))
     assert outcomes([prompt, patient]) == ["stored", "stored"]

@@ -42,7 +42,7 @@ SHELLS = {
     "shell", ["bash", *(pytest.param(name, marks=pytest.mark.peers(name)) for name in ("zsh", "fish"))]
 )
 @pytest.mark.parametrize(
-    ("line", "some", "none"),
+    ("line", "included", "excluded"),
     [
         ("mtaq ''", {"run", "suppress", "trace", "help"}, {"add", "--json"}),
         ("mtaq pool ''", {"add", "list", "remove"}, {"run", "--json"}),
@@ -52,10 +52,10 @@ SHELLS = {
         ("mtaq completion ''", {"bash", "zsh", "fish"}, {"--config"}),
     ],
 )
-def test_shell_completes_commands_subcommands_and_options(capsys, tmp_path, shell, line, some, none):
+def test_shell_completes_commands_subcommands_and_options(capsys, tmp_path, shell, line, included, excluded):
     program = shutil.which(shell)
     if program is None:
-        pytest.skip(f"there is no {shell}")
+        pytest.skip(f"{shell} is not installed")
     assert main(["completion", shell]) == 0
     script = tmp_path / "completion"
     script.write_text(capsys.readouterr().out)
@@ -65,5 +65,5 @@ def test_shell_completes_commands_subcommands_and_options(capsys, tmp_path, shel
     )
     assert done.stderr == "", shlex.join(command)
     found = set(done.stdout.split())
-    assert some <= found
-    assert not none & found
+    assert included <= found
+    assert not excluded & found

@@ -78,7 +78,7 @@ def test_help_does_not_import_commands_or_configuration(arguments):
 
 
 @pytest.mark.parametrize(
-    ("typed", "named", "meant"),
+    ("typed", "named", "suggestion"),
     [
         ("supress list", "'supress'", "suppress"),
         ("suppress lst", "'lst'", "list"),
@@ -94,12 +94,12 @@ def test_help_does_not_import_commands_or_configuration(arguments):
         ("help supress", "'supress'", "suppress"),
     ],
 )
-def test_unknown_command_or_option_gets_a_suggestion(capsys, typed, named, meant):
+def test_unknown_command_or_option_gets_a_suggestion(capsys, typed, named, suggestion):
     assert main.main(typed.split()) == exits.USAGE
     last = capsys.readouterr().err.splitlines()[-1]
     assert f"unknown {'option' if named.startswith('-') else 'command'} {named}" in last
-    assert ("did you mean" in last) == (meant is not None)
-    assert meant is None or f"did you mean {meant}?" in last
+    assert ("did you mean" in last) == (suggestion is not None)
+    assert suggestion is None or f"did you mean {suggestion}?" in last
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from mtaq.model.times import to_unix_ms, utc_now
 from mtaq.state.cancellations import Cancellation
 
 MAIL = {"envelope": "ada@example.org", "recipient": "bob@example.com", "mime": "Subject: contract\r\n\r\nSigned.\r\n"}
-NOTICE = "Subject: notice\r\n\r\nA message is being scanned.\r\n"
+NOTIFICATION = "Subject: notice\r\n\r\nA message is being scanned.\r\n"
 RECEIVED = encode_new_message(MAIL, new_copy_id())
 
 
@@ -46,7 +46,7 @@ def test_publishing_the_same_mail_twice_gives_two_copy_ids():
 
 def test_skipping_a_publish_does_not_change_ids_of_other_copies():
     first_try = consume()
-    notification, original = publish(first_try, mime=NOTICE), publish(first_try)
+    notification, original = publish(first_try, mime=NOTIFICATION), publish(first_try)
     assert publish(consume(), tags=["second try"]) == original != notification
 
 

@@ -13,7 +13,7 @@ from mtaq.smtp import codes
 from mtaq.smtp.server_events import PasswordLogin
 from tests.support.database_link import database_links
 from tests.unit.receive.fakes import Counts, State, event_log, facts, policy
-from tests.unit.receive.test_logins import BackEnds
+from tests.unit.receive.test_logins import FixedBackend
 
 FIFTH_LOCKS_OUT = [codes.LOGIN_FAILED] * 4 + [codes.TOO_MANY_LOGINS]
 
@@ -37,7 +37,7 @@ class Host:
         self._context.policy.scram_secret = secrets.token_bytes(32)
 
     async def log_in(self, user, password):
-        backends = BackEnds(AuthVerdict.ACCEPTED if password == "right" else AuthVerdict.REFUSED)
+        backends = FixedBackend(AuthVerdict.ACCEPTED if password == "right" else AuthVerdict.REFUSED)
         return await self._handler.respond(PasswordLogin("PLAIN", user, password), backends, self._context)
 
 

@@ -30,7 +30,7 @@ from tests.conftest import LONG
 from tests.support.delivery import START, Lines, live_rules, options, set_rules
 from tests.support.pgbouncer import running_pgbouncer
 from tests.support.waiting import until
-from tests.unit.deliver.scheduler.test_dispatch import ACCEPTED, Bench, FakeOpener
+from tests.unit.deliver.scheduler.test_dispatch import ACCEPTED, DispatcherHarness, FakeOpener
 
 pytestmark = pytest.mark.plain  # its connections are fakes
 
@@ -185,7 +185,7 @@ async def test_backlog_reaches_shared_rate_limit_without_exceeding_it(cluster, a
 
 async def test_bursty_instance_lends_its_unused_rate(cluster):
     """It hits its pacing limit in every burst, although it is really short of mail or CPU time."""
-    everyone = slow, *busy = await cluster.start()
+    all_instances = slow, *busy = await cluster.start()
     limits, ticks, minutes = per_minute(1200), itertools.count(1), 2 if LONG else 1
 
     def work():
@@ -194,8 +194,8 @@ async def test_bursty_instance_lends_its_unused_rate(cluster):
             backlog([slow, slow], limits)()
 
     await cluster.run(60 * minutes, work)
-    assert busiest_minute(everyone) <= 1200
-    assert sent_since(everyone, 0) >= 0.9 * 1200 * minutes
+    assert busiest_minute(all_instances) <= 1200
+    assert sent_since(all_instances, 0) >= 0.9 * 1200 * minutes
     assert len(slow.sent) >= 0.9 * 120 * minutes
 
 
@@ -218,53 +218,53 @@ async def test_instances_take_turns_with_messages_larger_than_the_byte_limit(clu
 
 
 async def test_rate_limits_hold_during_network_partition_and_database_outage(cluster):
-    everyone = a, b, c = await cluster.start()
+    all_instances = a, b, c = await cluster.start()
     await cluster.run(10, backlog([a], per_minute(120)))  # b and c lend nearly all of their permits
-    for cut_off in ([c], everyone):
+    for cut_off in ([c], all_instances):
         cluster.cut_off(cut_off)
         start = cluster.now
-        await cluster.run(65, backlog(everyone, per_minute(120)), round_s=0.25 if cut_off is everyone else 1)
-        assert all(sent_since([instance], start) for instance in everyone)
-        assert sent_since(everyone, start) >= 108
-    cluster.cut_off(everyone, is_cut_off=False)
+        await cluster.run(65, backlog(all_instances, per_minute(120)), round_s=0.25 if cut_off is all_instances else 1)
+        assert all(sent_since([instance], start) for instance in all_instances)
+        assert sent_since(all_instances, start) >= 108
+    cluster.cut_off(all_instances, is_cut_off=False)
     await cluster.run(10, backlog([b, c], per_minute(120)))
-    assert busiest_minute(everyone) <= 120
+    assert busiest_minute(all_instances) <= 120
 
 
 async def test_limit_first_used_during_database_outage_is_divided_between_instances(cluster):
-    everyone = await cluster.start()
-    cluster.cut_off(everyone)
-    await cluster.run(130, backlog(everyone, per_minute(10)))
-    assert busiest_minute(everyone) == 10
-    assert all(instance.sent for instance in everyone)
-    for instance in everyone:
+    all_instances = await cluster.start()
+    cluster.cut_off(all_instances)
+    await cluster.run(130, backlog(all_instances, per_minute(10)))
+    assert busiest_minute(all_instances) == 10
+    assert all(instance.sent for instance in all_instances)
+    for instance in all_instances:
         instance.fill_connections(20)
-    assert sorted(len(instance.held) for instance in everyone) == [6, 7, 7]
-    assert sorted(instance.try_connect(1, b"site other") for instance in everyone) == [0, math.inf, math.inf]
+    assert sorted(len(instance.held) for instance in all_instances) == [6, 7, 7]
+    assert sorted(instance.try_connect(1, b"site other") for instance in all_instances) == [0, math.inf, math.inf]
 
 
 @pytest.mark.parametrize("connections", [1, 20])
 async def test_connection_permits_are_lent_between_instances_and_returned(cluster, connections):
-    everyone = a, _, _ = await cluster.start()
+    all_instances = a, _, _ = await cluster.start()
     await cluster.run(3, lambda: a.fill_connections(connections))
     assert len(a.held) == connections
     samples = []
 
     def work():
-        for instance in everyone:
+        for instance in all_instances:
             instance.fill_connections(connections)
-        samples.append([len(instance.held) for instance in everyone])
+        samples.append([len(instance.held) for instance in all_instances])
 
     await cluster.run(25 if connections == 1 else 10, work)
     assert max(map(sum, samples)) == connections
     assert sum(map(sum, samples)) >= 0.9 * connections * len(samples)
     assert all(sum(counts) >= 0.15 * connections * len(samples) for counts in zip(*samples, strict=True))
-    for instance in everyone:
+    for instance in all_instances:
         instance.disconnect()
     await cluster.run(14, round_s=1)
     assert await cluster.pools() == []
     limit = connection_limit(SITE, connections)
-    assert sum(instance.shares.allowed_connections(limit) for instance in everyone) == connections
+    assert sum(instance.shares.allowed_connections(limit) for instance in all_instances) == connections
 
 
 async def test_database_outage_during_handover_leaves_connection_permit_usable(cluster):
@@ -294,9 +294,9 @@ async def test_connection_permit_is_handed_over_even_if_holder_keeps_reconnectin
 
 
 async def test_single_messages_to_many_sites_need_no_database(cluster):
-    everyone = await cluster.start()
+    all_instances = await cluster.start()
     for number in range(1000):
-        instance = everyone[number % 3]
+        instance = all_instances[number % 3]
         assert instance.try_connect(20, b"site %d" % number) == 0
         instance.disconnect()
     await cluster.run(1)
@@ -368,24 +368,24 @@ async def test_shares_never_exceed_the_limit_when_writes_fail(cluster):
 
 
 async def test_ip_warm_up_counts_mail_sent_before_upgrade_and_during_database_outage(cluster):
-    everyone = a, b, c = await cluster.start()
+    all_instances = a, b, c = await cluster.start()
     cap = DailyCap(30, b"today")
     for _ in range(8):
         assert a.counters.daily_counts.try_increment(cap.counter, limit=30)
-    cluster.cut_off(everyone)
+    cluster.cut_off(all_instances)
     await cluster.run(10, backlog([a, c], daily=cap))
     assert (len(a.sent), len(c.sent)) == (2, 10)
-    cluster.cut_off(everyone, is_cut_off=False)
+    cluster.cut_off(all_instances, is_cut_off=False)
     await cluster.run(1)
     await cluster.run(10, backlog([b], daily=cap))
     assert len(b.sent) == 10
-    assert all(create_limiter(NO_LIMITS, cap, each.counters).is_daily_cap_reached for each in everyone)
+    assert all(create_limiter(NO_LIMITS, cap, each.counters).is_daily_cap_reached for each in all_instances)
     assert (await a.agent.store.read_usage()).count(cap.counter) == 30
 
     raised = DailyCap(35, b"today")
     assert not create_limiter(NO_LIMITS, raised, a.counters).is_daily_cap_reached
-    await cluster.run(8, backlog(everyone, daily=raised))
-    assert sent_since(everyone, 0) == 35 - 8
+    await cluster.run(8, backlog(all_instances, daily=raised))
+    assert sent_since(all_instances, 0) == 35 - 8
     cluster.now += 2 * 86_400
     await cluster.run(1)
     assert await cluster.pools() == []
@@ -413,25 +413,25 @@ async def test_ip_warm_up_count_survives_reboot_without_double_counting(cluster)
 
 
 async def test_console_shows_the_usage_of_all_instances(cluster):
-    everyone = await cluster.start()
+    all_instances = await cluster.start()
     rules = live_rules(lambda: datetime.now(UTC))
     set_rules(rules, "throttles", Throttle(scope=Scope(), limits=Limits(messages_per_minute=60), created_at=START))
-    await cluster.run(10, backlog(everyone, compute_limits(rules, DeliveryPath("", "mx"))))
-    for instance in everyone:
+    await cluster.run(10, backlog(all_instances, compute_limits(rules, DeliveryPath("", "mx"))))
+    for instance in all_instances:
         assert instance.try_connect(20) == 0
     await cluster.run(20, round_s=5)  # usage is reported less often on a slow machine
-    usage = await everyone[0].agent.store.read_usage()
+    usage = await all_instances[0].agent.store.read_usage()
     reported = get_limit_usage(rules, usage, "mx", [], 20, is_held=True)
-    assert [(use.used, use.full) for use in reported] == [(3, False), (sent_since(everyone, 0), True)]
+    assert [(use.used, use.full) for use in reported] == [(3, False), (sent_since(all_instances, 0), True)]
 
 
 # The rest runs in real time.
 
 
-def make_bench(instance, opener):
-    bench = Bench()
-    bench.dispatcher._sweep_timer.cancel()
-    bench.dispatcher = Dispatcher(
+def make_harness(instance, opener):
+    harness = DispatcherHarness()
+    harness.dispatcher._sweep_timer.cancel()
+    harness.dispatcher = Dispatcher(
         options(delivery_connections_per_site=1),
         connector=opener,
         slots=instance.slots,
@@ -439,39 +439,39 @@ def make_bench(instance, opener):
         rng=random.Random(1),
         on_full=lambda: None,
     )
-    return bench
+    return harness
 
 
 @pytest.mark.peers("pgbouncer")
 async def test_dispatchers_share_one_connection_permit_behind_pgbouncer(cluster, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.1)
     cluster.address = cluster.exits.enter_context(running_pgbouncer(cluster.address))
-    everyone = await asyncio.gather(*(cluster.add(name, simulated=False) for name in "abc"))
+    all_instances = await asyncio.gather(*(cluster.add(name, simulated=False) for name in "abc"))
     opener = FakeOpener()
-    benches = [make_bench(instance, opener) for instance in everyone]
-    assert await asyncio.gather(*(bench.put() for bench in benches)) == [ACCEPTED] * 3
+    harnesses = [make_harness(instance, opener) for instance in all_instances]
+    assert await asyncio.gather(*(harness.put() for harness in harnesses)) == [ACCEPTED] * 3
     assert opener.peak_connections == 1
-    for bench in benches:
-        await bench.dispatcher.stop(1)
+    for harness in harnesses:
+        await harness.dispatcher.stop(1)
 
-    a, *others = everyone
+    a, *others = all_instances
     await a.lease.stop()
     await a.agent.stop()
     assert a.shares.table.partitions == 0
     await until(lambda: sum(each.shares.table.partitions.bit_count() for each in others) == PARTITIONS)
-    assert [record for each in everyone for record in each.log.records] == []
+    assert [record for each in all_instances for record in each.log.records] == []
 
 
 async def test_mail_is_requeued_while_instance_has_no_share_of_rate_limit(cluster):
     """Mail that missed its reservation gets a new one, so that it returns no faster than it can be sent."""
-    bench = make_bench(await cluster.add("a"), FakeOpener())  # its agent never runs
+    harness = make_harness(await cluster.add("a"), FakeOpener())  # its agent never runs
     limits = per_minute(10)
-    key = create_limiter(limits, None, bench.meters).reservation_key
+    key = create_limiter(limits, None, harness.meters).reservation_key
     parked = ParkingState(until=START, source=None, reservation_key=key, park_count=0, seen_at=START)
-    puts = [bench.put(f"user{number}", limits=limits, parked=parked) for number in range(3)]
-    puts += [bench.put(), bench.put(daily=DailyCap(10, b"today"))]
+    puts = [harness.put(f"user{number}", limits=limits, parked=parked) for number in range(3)]
+    puts += [harness.put(), harness.put(daily=DailyCap(10, b"today"))]
     results = await asyncio.gather(*puts, return_exceptions=True)
-    await bench.dispatcher.stop(1)
+    await harness.dispatcher.stop(1)
     assert all(isinstance(result, Postponed) for result in results)
     assert [result.reason for result in results] == ["throttle"] * 3 + ["full"] * 2
     first_s = ready.NO_SHARE_DELAY_S

@@ -271,12 +271,12 @@ def test_disabling_bounces_without_failure_queue_warns():
 
 def test_public_submission_port_without_required_auth_warns(certificate):
     users = "smtp-auth=hardcoded://ada:secret"
-    everybody = ("smtp-port=25,587", "smtp-range=0.0.0.0/0", "smtp-extract=trusted", users, *certificate)
-    [warning] = loaded(*everybody).warnings
+    open_range = ("smtp-port=25,587", "smtp-range=0.0.0.0/0", "smtp-extract=trusted", users, *certificate)
+    [warning] = loaded(*open_range).warnings
     assert "port 587" in warning
     assert "smtp-auth-required@587: true" in warning
-    assert not loaded(*everybody, "smtp-auth-required@587=true").warnings
-    assert not loaded(*everybody, "smtp-range@587=10.0.0.0/8").warnings
+    assert not loaded(*open_range, "smtp-auth-required@587=true").warnings
+    assert not loaded(*open_range, "smtp-range@587=10.0.0.0/8").warnings
 
 
 def test_auth_required_without_auth_backend_is_rejected():

@@ -8,9 +8,9 @@ from starlette.testclient import TestClient
 def test_removing_already_removed_rule_reports_it_no_longer_exists(client: TestClient) -> None:
     client.post("/pauses", data={"do": "save", "to": "city.example", "to_what": "domain"})
     (pause,) = client.get("/api/v1/pauses").json()["rows"]
-    there = f"/pauses?edit={pause['id']}&new=1"
-    assert "Removed pause" in client.post(there, data={"do": "remove"}).text
-    again = client.post(there, data={"do": "remove"})
+    edit_url = f"/pauses?edit={pause['id']}&new=1"
+    assert "Removed pause" in client.post(edit_url, data={"do": "remove"}).text
+    again = client.post(edit_url, data={"do": "remove"})
     assert "no longer exists" in again.text
     assert "data-editor" not in again.text
 

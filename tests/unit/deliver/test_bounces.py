@@ -28,11 +28,13 @@ SCHEDULE = Schedule("attempt", START, START + timedelta(minutes=1))
 KEY = b"k" * 32
 
 
-def outcome_of(message: dict[str, Any], ending: AttemptResult, **changes: Any) -> Outcome:
+def outcome_of(message: dict[str, Any], attempt_result: AttemptResult, **changes: Any) -> Outcome:
     """Return the outcome of the last attempt, as read back from the journal."""
     decoded, selected = decode_outbox(orjson.dumps(message)), options(**changes)
-    outcome = build_outcome(ending, decoded, SCHEDULE, duration_ms=5, now=START, options=selected, rng=random.Random(1))
-    bounce = DsnPlanner(selected, NAMES).plan(outcome, ending, decoded, SCHEDULE, KEY, START)
+    outcome = build_outcome(
+        attempt_result, decoded, SCHEDULE, duration_ms=5, now=START, options=selected, rng=random.Random(1)
+    )
+    bounce = DsnPlanner(selected, NAMES).plan(outcome, attempt_result, decoded, SCHEDULE, KEY, START)
     assert bounce is not None
     read: Outcome = orjson.loads(orjson.dumps({**outcome, "notice": bounce}))
     return read
@@ -75,8 +77,8 @@ def test_bounce_can_be_built_for_arbitrary_message(
     except BadMessage:
         return
     expired = AttemptResult(state="process", result="timeout", code=554, status="5.4.7", description=text, final=True)
-    for ending in (refusal(text), expired):
-        dsn_message = build_dsn(decoded, outcome_of(message, ending))
+    for attempt_result in (refusal(text), expired):
+        dsn_message = build_dsn(decoded, outcome_of(message, attempt_result))
         content = orjson.loads(dsn_message.body)
         report = parse_report(content.get("mime", "").encode(), envelope="")
         assert "mime-base64" in content or (report is not None and report.to_json()["type"] == "dsn")
@@ -97,7 +99,7 @@ def test_large_message_is_returned_as_headers_only() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ending", "status"),
+    ("attempt_result", "status"),
     [
         (refusal(), "5.1.1"),
         (refusal("busy", 450, "4.2.1"), "5.4.7"),
@@ -106,9 +108,9 @@ def test_large_message_is_returned_as_headers_only() -> None:
         (AttemptResult(state="bind", result="error", status="5.3.5", description="", final=True), "5.3.5"),
     ],
 )
-def test_bounce_status_is_always_permanent(ending: AttemptResult, status: str) -> None:
+def test_bounce_status_is_always_permanent(attempt_result: AttemptResult, status: str) -> None:
     """A transient failure that is given up becomes "delivery time expired" (RFC 3463 §3.5)."""
-    assert outcome_of(message_with_dsn_queue(), ending)["notice"]["status"] == status
+    assert outcome_of(message_with_dsn_queue(), attempt_result)["notice"]["status"] == status
 
 
 def test_bounce_omits_the_reason_for_a_suppression() -> None:
@@ -120,11 +122,11 @@ def test_bounce_omits_the_reason_for_a_suppression() -> None:
 def test_long_diagnostic_is_truncated_in_journal_entry() -> None:
     before = [{"description": "x" * 10_000_0}]
     expired = AttemptResult(state="process", result="timeout", code=554, status="5.4.7", description="late", final=True)
-    for message, ending in [
+    for message, attempt_result in [
         (message_with_dsn_queue(), refusal("y" * 100_000)),
         (message_with_dsn_queue(results=before), expired),
     ]:
-        assert len(orjson.dumps(outcome_of(message, ending)["notice"])) < 4000
+        assert len(orjson.dumps(outcome_of(message, attempt_result)["notice"])) < 4000
 
 
 def test_requiretls_bounce_returns_headers_only_and_requires_tls():

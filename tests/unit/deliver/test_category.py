@@ -136,7 +136,7 @@ def test_success_has_no_category_or_scope() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ending", "expected"),
+    ("attempt_result", "expected"),
     [
         (refusal("intro", 421, "4.3.2", "shutting down"), "host"),
         (refusal("ehlo", 450, "4.7.0", "busy"), "host"),
@@ -161,8 +161,8 @@ def test_success_has_no_category_or_scope() -> None:
         (AttemptResult(state="process", result="timeout", code=554, description="", final=True), "here"),
     ],
 )
-def test_failure_scope_identifies_what_is_affected(ending: AttemptResult, expected: str) -> None:
-    assert failure_scope(ending) == expected
+def test_failure_scope_identifies_what_is_affected(attempt_result: AttemptResult, expected: str) -> None:
+    assert failure_scope(attempt_result) == expected
 
 
 def test_finds_source_ip_of_last_greylisted_attempt() -> None:
@@ -179,7 +179,7 @@ def test_long_reply_is_categorized_in_linear_time(word: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("ending", "expected"),
+    ("attempt_result", "expected"),
     [
         (refusal("mailfrom", 550, "5.1.1", "user unknown"), "policy"),
         (refusal("ehlo", 550, None, "host not found"), "policy"),
@@ -188,6 +188,6 @@ def test_long_reply_is_categorized_in_linear_time(word: str) -> None:
         (AttemptResult(state="process", result="invalid", code=553, status="5.1.7", description=""), "policy"),
     ],
 )
-def test_sender_errors_do_not_blame_the_recipient(ending: AttemptResult, expected: str) -> None:
+def test_sender_errors_do_not_blame_the_recipient(attempt_result: AttemptResult, expected: str) -> None:
     """The SMTP stage and the echoed address count, not only the wording."""
-    assert failure_category(ending, "ada@example.org", "bob@example.com") == expected
+    assert failure_category(attempt_result, "ada@example.org", "bob@example.com") == expected

@@ -22,16 +22,18 @@ pytestmark = pytest.mark.compiled
 MESSAGE = OutboxMessage(properties={}, message_id="", envelope="", recipient="", content=b"")
 
 
-def outcome(ending: AttemptResult, *, number: int = 1, life_s: float = 86400, message=MESSAGE, **changes) -> Outcome:
+def outcome(
+    attempt_result: AttemptResult, *, number: int = 1, life_s: float = 86400, message=MESSAGE, **changes
+) -> Outcome:
     schedule = Schedule("attempt", START, START + timedelta(seconds=life_s))
     return build_outcome(
-        ending, replace(message, attempts=number - 1), schedule,
+        attempt_result, replace(message, attempts=number - 1), schedule,
         duration_ms=5, now=START, options=options(**changes), rng=random.Random(1),
     )  # fmt: skip
 
 
-def outcome_name(ending: AttemptResult, **changes) -> str:
-    return outcome(ending, **changes)["outcome"]
+def outcome_name(attempt_result: AttemptResult, **changes) -> str:
+    return outcome(attempt_result, **changes)["outcome"]
 
 
 def refusal(state, code, status=None, text="") -> AttemptResult:

@@ -17,17 +17,17 @@ pytestmark = pytest.mark.compiled
 @pytest.fixture
 def join() -> Callable[[Path], PeerInstances]:
     """Return a factory for processes that all receive each other's announcements."""
-    there: list[PeerInstances] = []
+    processes: list[PeerInstances] = []
 
     async def announce(body: bytes) -> None:
-        for one in there:
+        for one in processes:
             one.handle_announcement(body)
 
     def begin(directory: Path) -> PeerInstances:
         directory.mkdir(exist_ok=True)
-        there.append(PeerInstances(directory, announce))
-        there[-1].handle_announcement(b"")
-        return there[-1]
+        processes.append(PeerInstances(directory, announce))
+        processes[-1].handle_announcement(b"")
+        return processes[-1]
 
     return begin
 
@@ -65,18 +65,18 @@ async def test_cleanly_stopped_peer_is_not_suspected_of_having_sent_a_redelivere
 
 
 async def test_announcements_do_not_trigger_endless_replies(tmp_path: Path) -> None:
-    there: list[PeerInstances] = []
+    processes: list[PeerInstances] = []
     words: list[bytes] = []
 
     async def announce(body: bytes) -> None:
         words.append(body)
-        for one in there:
+        for one in processes:
             one.handle_announcement(body)
 
     for name in "abc":
         (tmp_path / name).mkdir()
-        there.append(PeerInstances(tmp_path / name, announce))
-    there[0].handle_announcement(b"")
+        processes.append(PeerInstances(tmp_path / name, announce))
+    processes[0].handle_announcement(b"")
     await settle()
     assert 3 <= len(words) <= 9
 

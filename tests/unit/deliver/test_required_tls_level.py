@@ -21,7 +21,7 @@ from tests.support.rules import about
 pytestmark = pytest.mark.compiled
 
 
-def demanded(
+def required_level(
     level: TlsRuleSecurity | None,
     *,
     at_smarthost: Security | None = None,
@@ -38,40 +38,40 @@ def demanded(
 
 @pytest.mark.parametrize("level", ["optional", "opportunistic", "required", "verified", "dane-only"])
 def test_tls_rule_overrides_configured_default(level):
-    assert demanded(level, default="opportunistic") == demanded(level, default="verified") == level
-    assert demanded(None, default="verified") == "verified"
+    assert required_level(level, default="opportunistic") == required_level(level, default="verified") == level
+    assert required_level(None, default="verified") == "verified"
 
 
 @pytest.mark.parametrize("level", ["optional", "verified", "dane-only"])
 def test_message_security_overrides_tls_rule(level):
-    assert demanded(level, security="required") == "required"
+    assert required_level(level, security="required") == "required"
 
 
 @pytest.mark.parametrize(
     ("level", "expected"), [("optional", "required"), ("verified", "verified"), ("dane-only", "dane-only")]
 )
 def test_tls_rule_can_only_raise_smarthost_level(level, expected):
-    assert demanded(level, at_smarthost="required") == expected
-    assert demanded(level, at_smarthost="required", security="optional") == expected
+    assert required_level(level, at_smarthost="required") == expected
+    assert required_level(level, at_smarthost="required", security="optional") == expected
 
 
 def test_per_message_smarthost_security_overrides_tls_rule():
     own = {"hostname": "mx.test", "security": "opportunistic"}
-    assert demanded("verified", at_smarthost="opportunistic", smarthost=own) == "opportunistic"
-    assert demanded("verified", smarthost={"hostname": "mx.test"}) == "verified"
+    assert required_level("verified", at_smarthost="opportunistic", smarthost=own) == "opportunistic"
+    assert required_level("verified", smarthost={"hostname": "mx.test"}) == "verified"
 
 
 def test_smarthost_login_always_requires_tls():
     """See RFC 4954 §4."""
     login = SmarthostCredentials("ada", "secret")
-    assert demanded("optional", login=login) == "required"
-    assert demanded("dane-only", login=login) == "dane-only"
+    assert required_level("optional", login=login) == "required"
+    assert required_level("dane-only", login=login) == "dane-only"
 
 
 @pytest.mark.parametrize(("level", "expected"), [("optional", "verified"), ("dane-only", "dane-only")])
 def test_requiretls_needs_at_least_verified_tls(level, expected):
     """See RFC 8689 §4.2.1."""
-    assert demanded(level, requiretls=True) == expected
+    assert required_level(level, requiretls=True) == expected
 
 
 @pytest.mark.parametrize("is_smarthost", [False, True])

@@ -25,7 +25,7 @@ def test_repeated_rate_limit_replies_recheck_waiting_mail_only_once():
     lines = Lines()
     took_effect: list[None] = []
     control = live_rules(lambda: START)
-    orders = DeliveryRules(
+    delivery_rules = DeliveryRules(
         control,
         events=EventLog(lines, node="test", clock=lambda: START + timedelta(seconds=1)),
         rng=random.Random(1),
@@ -38,6 +38,6 @@ def test_repeated_rate_limit_replies_recheck_waiting_mail_only_once():
     set_rules(control, "flood_patterns", pattern)
     message = decode_outbox(b'{"recipient": "bob@example.com", "mime": "Subject: x\\r\\n\\r\\n"}')
     for _ in range(10):
-        orders.apply_to_reply(BUSY, DeliveryPath(domain="example.com", site="mx"), message)
+        delivery_rules.apply_to_reply(BUSY, DeliveryPath(domain="example.com", site="mx"), message)
     assert len(took_effect) == 1
     assert len(lines.of("delivery.flood")) == 10

@@ -208,23 +208,33 @@ async def failure(harness: Harness, message: OutboxMessage) -> Any:
     ],
 )
 async def test_unusable_message_key_fails_permanently_without_leaking_key(dkim_property: Any, description: str) -> None:
-    ending = await failure(Harness(), outbox(dkim=dkim_property))
-    assert (ending.state, ending.result, ending.final, ending.description) == ("process", "invalid", True, description)
-    assert failure_category(ending) == "other"  # not the recipient's fault
+    attempt_result = await failure(Harness(), outbox(dkim=dkim_property))
+    assert (attempt_result.state, attempt_result.result, attempt_result.final, attempt_result.description) == (
+        "process",
+        "invalid",
+        True,
+        description,
+    )
+    assert failure_category(attempt_result) == "other"  # not the recipient's fault
 
 
 async def test_signing_message_without_from_fails_permanently() -> None:
-    ending = await failure(Harness(), outbox(dkim=ED, mime="Subject: x\r\n\r\n"))
-    assert (ending.state, ending.result, ending.final) == ("process", "invalid", True)
-    assert ending.description == "dkim: no From header"
+    attempt_result = await failure(Harness(), outbox(dkim=ED, mime="Subject: x\r\n\r\n"))
+    assert (attempt_result.state, attempt_result.result, attempt_result.final) == ("process", "invalid", True)
+    assert attempt_result.description == "dkim: no From header"
 
 
 async def test_unusable_stored_key_defers_mail() -> None:
     """The mail must not go out unsigned."""
     harness = Harness(replace(state_key(), pem="SECRET"))
-    ending = await failure(harness, outbox())
-    assert (ending.state, ending.result, ending.final, ending.code) == ("process", "error", False, 451)
-    assert ending.description == ("DKIM key rsa._domainkey.example.com cannot be used: not a PEM private key")
+    attempt_result = await failure(harness, outbox())
+    assert (attempt_result.state, attempt_result.result, attempt_result.final, attempt_result.code) == (
+        "process",
+        "error",
+        False,
+        451,
+    )
+    assert attempt_result.description == ("DKIM key rsa._domainkey.example.com cannot be used: not a PEM private key")
 
 
 async def test_mail_without_from_skips_stored_keys_and_is_logged() -> None:
@@ -330,12 +340,12 @@ async def test_broken_chain_is_sealed_with_cv_fail_only_once() -> None:
 async def test_message_is_sent_unsealed_if_chain_keys_cannot_be_looked_up(
     harness: Callable[[], Harness], checks: Any
 ) -> None:
-    around = harness()
+    sealing_harness = harness()
     message = outbox(dkim=ED | {"protocols": ["arc", "dkim"]}, mime=came_sealed(1), checks=checks)
-    content = (await around.sent(message)).content
+    content = (await sealing_harness.sent(message)).content
     assert SignedMessage(content).count(b"arc-seal") == 1
     assert signers(content) == ["ed.example.com"]
-    assert around.unsigned == ["not sealed: DNS lookup of the ARC chain's keys failed"]
+    assert sealing_harness.unsigned == ["not sealed: DNS lookup of the ARC chain's keys failed"]
 
 
 # Binary content.

@@ -27,15 +27,15 @@ class HandlerSession:
         self.code: AiosmtpdSession = AiosmtpdHandler("python://x:Handler", handler).for_session()
         self.client = {**CLIENT, **client}
 
-    async def say(self, point: str, **values: Any) -> Decision:
+    async def call_hook(self, point: str, **values: Any) -> Decision:
         data = {"hostname": "relay.example", "client": self.client, **values}
         return parse_response(await self.code.call(point, data), point, data)
 
     async def mail(self, path: str = "a@example.org", *parameters: str) -> Decision:
-        return await self.say("sender", envelope=path, parameters=list(parameters))
+        return await self.call_hook("sender", envelope=path, parameters=list(parameters))
 
     async def rcpt(self, path: str) -> Decision:
-        return await self.say("recipient", envelope="a@example.org", recipient=path)
+        return await self.call_hook("recipient", envelope="a@example.org", recipient=path)
 
     async def data(self, *recipients: str, envelope: str = "a@example.org") -> Decision:
         message = {"envelope": envelope, "recipients": list(recipients), "hostname": "relay.example", "mime": CONTENT}
@@ -48,9 +48,9 @@ class RecordingHandler:
     def __init__(self, **methods: Any) -> None:
         self.calls: list[tuple[str, Any, Any, Any]] = []
         for name, function in methods.items():
-            setattr(self, f"handle_{name}", self.noting(name, function))
+            setattr(self, f"handle_{name}", self.record_calls(name, function))
 
-    def noting(self, name: str, function: Any) -> Any:
+    def record_calls(self, name: str, function: Any) -> Any:
         async def method(server: Any, session: Any, envelope: Any, *arguments: Any) -> Any:
             self.calls.append((name, session, envelope, arguments))
             return function(session, envelope, *arguments) if callable(function) else function
@@ -118,11 +118,11 @@ async def test_message_is_dropped_if_handler_removes_all_recipients() -> None:
 
 
 async def test_rejected_recipients_and_earlier_transactions_do_not_leak_into_envelope() -> None:
-    def choosy(session: Any, envelope: Any, address: str, options: list[str]) -> str:
+    def selective_rcpt(session: Any, envelope: Any, address: str, options: list[str]) -> str:
         envelope.rcpt_tos.append(f"new-{address}")
         return "550 5.1.1 no" if address.startswith("x") else "250 OK"
 
-    smtp_session = HandlerSession(RecordingHandler(RCPT=choosy))
+    smtp_session = HandlerSession(RecordingHandler(RCPT=selective_rcpt))
     await smtp_session.mail()
     await smtp_session.rcpt("old@example.net")
     await smtp_session.mail()
@@ -173,9 +173,9 @@ async def test_mail_is_rejected_after_handler_rejects_greeting() -> None:
     handler = RecordingHandler(HELO="250 hello")
     handler.handle_EHLO = ehlo
     smtp_session = HandlerSession(handler, helo="")
-    assert await smtp_session.say("ehlo", argument="x") == reject("no")
+    assert await smtp_session.call_hook("ehlo", argument="x") == reject("no")
     assert (await smtp_session.mail()).code == 503
-    assert await smtp_session.say("helo", argument="y") == accept()
+    assert await smtp_session.call_hook("helo", argument="y") == accept()
     assert handler.calls[-1][1].host_name == "y"
     smtp_session.client["helo"] = "y"
     assert await smtp_session.mail() == accept()
@@ -184,8 +184,12 @@ async def test_mail_is_rejected_after_handler_rejects_greeting() -> None:
 async def test_rset_quit_and_vrfy_reach_handler() -> None:
     handler = RecordingHandler(RSET="250 OK", QUIT="221 Bye", VRFY=lambda s, e, a: f"250 2.1.5 <{a}>")
     smtp_session = HandlerSession(handler)
-    assert await smtp_session.say("rset", argument="") == await smtp_session.say("quit", argument="") == accept()
-    verified = await smtp_session.say("vrfy", argument="ada@example.com")
+    assert (
+        await smtp_session.call_hook("rset", argument="")
+        == await smtp_session.call_hook("quit", argument="")
+        == accept()
+    )
+    verified = await smtp_session.call_hook("vrfy", argument="ada@example.com")
     assert (verified.code, verified.status, verified.text) == (250, "2.1.5", "<ada@example.com>")
     assert [call[0] for call in handler.calls] == ["RSET", "QUIT", "VRFY"]
 
@@ -212,13 +216,13 @@ async def test_blocking_handler_runs_in_thread_and_late_changes_are_ignored() ->
 
 
 async def test_aiosmtpd_debugging_and_message_handlers_work(capsys: pytest.CaptureFixture[str]) -> None:
-    class Keeping(Message):
+    class RecordingMessageHandler(Message):
         def handle_message(self, message: Any) -> None:
             time.sleep(0)
             kept.append((message["X-Peer"], message["X-MailFrom"], message["X-RcptTo"]))
 
     kept: list[Any] = []
-    smtp_session = HandlerSession(Keeping())
+    smtp_session = HandlerSession(RecordingMessageHandler())
     await smtp_session.mail()
     await smtp_session.rcpt("b@example.net")
     assert await smtp_session.data("b@example.net") == accept()
@@ -239,5 +243,5 @@ async def test_aiosmtpd_debugging_and_message_handlers_work(capsys: pytest.Captu
 )
 async def test_command_arguments_match_aiosmtpd(command: str, argument: str, expected: tuple[Any, ...]) -> None:
     handler = RecordingHandler(**{command: "250 OK"})
-    await HandlerSession(handler).say(command.lower(), argument=argument)
+    await HandlerSession(handler).call_hook(command.lower(), argument=argument)
     assert handler.calls[0][3] == expected

@@ -36,14 +36,16 @@ def wait_gone(pid: int) -> None:
 
 
 def run(
-    directory: Path, script: str, given: bytes = b"", *, arguments: tuple[str, ...] = (), limit: int = 1000
+    directory: Path, script: str, stdin_data: bytes = b"", *, arguments: tuple[str, ...] = (), limit: int = 1000
 ) -> ProgramResult:
-    return HookProcess((program(directory, script), *arguments), given, max_output_bytes=limit).run()
+    return HookProcess((program(directory, script), *arguments), stdin_data, max_output_bytes=limit).run()
 
 
 def test_passes_stdin_and_returns_output_and_exit_status(tmp_path):
-    given = bytes(range(256)) * 2000
-    assert run(tmp_path, "cat; echo bad >&2; exit 77", given, limit=len(given)) == ProgramResult(77, given, b"bad\n")
+    stdin_data = bytes(range(256)) * 2000
+    assert run(tmp_path, "cat; echo bad >&2; exit 77", stdin_data, limit=len(stdin_data)) == ProgramResult(
+        77, stdin_data, b"bad\n"
+    )
 
 
 def test_program_need_not_read_stdin(tmp_path):
@@ -53,10 +55,10 @@ def test_program_need_not_read_stdin(tmp_path):
 def test_program_gets_arguments_clean_environment_and_no_inherited_files(tmp_path):
     reader, writer = os.pipe()
     os.set_inheritable(reader, True)
-    ended = run(tmp_path, 'echo "$1"; pwd; env -0 | tr "\\0" "\\n" | sort; ls /proc/self/fd', arguments=("message",))
+    result = run(tmp_path, 'echo "$1"; pwd; env -0 | tr "\\0" "\\n" | sort; ls /proc/self/fd', arguments=("message",))
     os.close(reader)
     os.close(writer)
-    lines = ended.stdout.decode().splitlines()
+    lines = result.stdout.decode().splitlines()
     assert lines[:2] == ["message", "/"]
     assert {line for line in lines if "=" in line} - {"PWD=/", "OLDPWD=/", "SHLVL=0", "_=/usr/bin/env"} == {
         f"{name}={value}" for name, value in ENVIRONMENT.items()
@@ -74,8 +76,8 @@ def test_excessive_stdout_stops_the_program(tmp_path):
 
 
 def test_excessive_stderr_is_truncated(tmp_path):
-    ended = run(tmp_path, "head -c 1000000 /dev/zero | tr '\\0' 'e' >&2; echo done")
-    assert ended == ProgramResult(0, b"done\n", b"e" * 500)
+    result = run(tmp_path, "head -c 1000000 /dev/zero | tr '\\0' 'e' >&2; echo done")
+    assert result == ProgramResult(0, b"done\n", b"e" * 500)
 
 
 def test_child_writing_to_stderr_does_not_block_completion(tmp_path):
@@ -88,9 +90,9 @@ def test_death_by_signal_is_a_negative_status(tmp_path, script):
 
 
 def test_children_are_killed_when_program_exits(tmp_path):
-    ended = run(tmp_path, "sleep 600 & echo $!; sleep 600 >/dev/null 2>&1 & echo $!")
-    assert ended.status == 0
-    for child in ended.stdout.split():
+    result = run(tmp_path, "sleep 600 & echo $!; sleep 600 >/dev/null 2>&1 & echo $!")
+    assert result.status == 0
+    for child in result.stdout.split():
         wait_gone(int(child))
 
 
@@ -99,18 +101,18 @@ def test_kill_terminates_children_that_ignore_signals(tmp_path):
     os.mkfifo(fifo)
     script = f"trap '' TERM HUP INT\nsh -c 'sleep 600 & echo $! $$ > {fifo}; wait'"
     running = HookProcess((program(tmp_path, script),), b"", max_output_bytes=1000)
-    ended: list[ProgramResult] = []
+    result: list[ProgramResult] = []
 
     def run_it() -> None:
         with contextlib.suppress(HookFailure):  # killed before its start was recorded
-            ended.append(running.run())
+            result.append(running.run())
 
     thread = threading.Thread(target=run_it)
     thread.start()
     children = fifo.read_text().split()
     running.kill()
     thread.join()
-    assert all(end.status == -signal.SIGKILL for end in ended)
+    assert all(end.status == -signal.SIGKILL for end in result)
     for child in children:
         wait_gone(int(child))
     running.kill()  # a second kill is harmless

@@ -22,7 +22,7 @@ CLIENT = Client("192.0.2.1", 4711, "client.example", False)
 RECIPIENT = {**SESSION, "recipient": "b@example.net"}
 
 
-class Everything:
+class FullHook:
     """A hook with all three methods, one of them async."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class Caller:
         return kind != "recipient"
 
 
-instance = Everything()
+instance = FullHook()
 no_hook = 42
 
 
@@ -84,11 +84,11 @@ def load_hook(name: str, *, pipeline: bool = False, threads: int = 2) -> HookBac
 
 
 async def test_class_hook_runs_sync_methods_in_thread_and_async_methods_on_loop():
-    hook = load_hook("Everything")
+    hook = load_hook("FullHook")
     assert hook.points == {"sender", "recipient", "message"}
     assert await hook.call("sender", SESSION) == HookResponse("accept", True)
     assert await hook.call("recipient", RECIPIENT) == HookResponse("accept", reject("unknown", status="5.1.1"))
-    found: Everything = hook._object
+    found: FullHook = hook._object
     assert found.seen == [
         (Sender(CLIENT, "a@example.org"), "mtaq-hook"),
         (Recipient(CLIENT, "a@example.org", "b@example.net"), threading.current_thread().name),
@@ -123,7 +123,7 @@ async def test_pipeline_step_is_a_function_or_message_method():
     assert step.points == {"pipeline"}
     assert (await step.call("pipeline", MESSAGE)).value == MESSAGE
     assert (await step.call("pipeline", {**MESSAGE, "mime": "Subject: spam\r\n\r\n"})).value == drop()
-    assert (await load_hook("Everything", pipeline=True).call("pipeline", MESSAGE)).value["tags"] == ["seen"]
+    assert (await load_hook("FullHook", pipeline=True).call("pipeline", MESSAGE)).value["tags"] == ["seen"]
 
 
 @pytest.mark.parametrize(("name", "error"), [("raises", ValueError), ("leaves", HookFailure), ("stops", HookFailure)])
@@ -142,7 +142,7 @@ async def test_sys_exit_in_coroutine_becomes_hook_failure():
     [
         ("no_such_module_anywhere", "x"),
         (__name__, "missing"),
-        (__name__, "Everything.missing"),
+        (__name__, "FullHook.missing"),
         (__name__, "no_hook"),
         (__name__, "Client"),
     ],

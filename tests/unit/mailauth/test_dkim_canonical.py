@@ -129,11 +129,11 @@ def test_signed_headers_are_selected_from_the_bottom() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "meant"),
+    ("text", "expected"),
     [("simple", "simple/simple"), ("relaxed", "relaxed/simple"), ("relaxed/relaxed", "relaxed/relaxed")],
 )
-def test_body_canonicalization_defaults_to_simple(text: str, meant: str) -> None:
-    assert str(parse_canonicalization(text)) == meant
+def test_body_canonicalization_defaults_to_simple(text: str, expected: str) -> None:
+    assert str(parse_canonicalization(text)) == expected
 
 
 @pytest.mark.parametrize("text", ["", "nofws", "relaxed/", "relaxed/simple/simple", "Relaxed"])

@@ -13,7 +13,7 @@ from mtaq.mime.transfer import decode_body
 from mtaq.mime.words import decode_words
 from tests.support.cost import assert_linear_time
 
-MEANT = [
+CHARSET_CASES = [
     ("iso-8859-1", "it’s 5 €", "cp1252"),
     ("Latin1", "“quoted”", "cp1252"),
     ("iso-8859-9", "‘ğ’ €", "cp1254"),
@@ -44,7 +44,7 @@ MEANT = [
 ]
 
 
-@pytest.mark.parametrize(("name", "text", "codec"), MEANT, ids=[name for name, _, _ in MEANT])
+@pytest.mark.parametrize(("name", "text", "codec"), CHARSET_CASES, ids=[name for name, _, _ in CHARSET_CASES])
 def test_charset_labels_are_interpreted_as_browsers_do(name: str, text: str, codec: str) -> None:
     raw = text.encode(codec)
     assert decode(raw, name) == text

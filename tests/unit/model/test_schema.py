@@ -39,12 +39,12 @@ def problems(kind: MessageKind, message: object) -> list[str]:
     return [f"{error.json_path}: {error.message}" for error in validator(kind).iter_errors(message)]
 
 
-def result_of(ending: AttemptResult, *, attempts: int = 0) -> dict[str, Any]:
-    """Return the result that delivery produces for *ending*."""
+def result_of(attempt_result: AttemptResult, *, attempts: int = 0) -> dict[str, Any]:
+    """Return the result that delivery produces for *attempt_result*."""
     message = OutboxMessage(properties={}, envelope="", recipient="grace@example.com", content=b"", attempts=attempts)
     schedule = Schedule("attempt", NOON, NOON + timedelta(days=1))
     outcome = build_outcome(
-        ending, message, schedule, duration_ms=183, now=NOON, options=DeliverOptions(), rng=random.Random(1)
+        attempt_result, message, schedule, duration_ms=183, now=NOON, options=DeliverOptions(), rng=random.Random(1)
     )
     return outcome["result"]
 

@@ -46,7 +46,7 @@ class Files:
         self.directory = directory
         self.authority = trustme.CA()
         self.certificate, self.key = directory / "cert.pem", directory / "key.pem"
-        self.clock, self.told = Clock(), RecordedEvents()
+        self.clock, self.events = Clock(), RecordedEvents()
         self.write(*self.issue())
 
     def issue(self) -> tuple[bytes, bytes]:
@@ -58,14 +58,14 @@ class Files:
         """Atomically replace the given files."""
         for path, content in ((self.certificate, certificate), (self.key, key)):
             if content is not None:
-                beside = path.with_suffix(".new")
-                beside.write_bytes(content)
-                beside.replace(path)
+                temporary = path.with_suffix(".new")
+                temporary.write_bytes(content)
+                temporary.replace(path)
 
     def serve(self, **options: object) -> ServerTls:
         """Return the server TLS configuration for the files."""
         tls_config = TlsOptions(certificate=self.certificate, key=self.key, **options)  # type: ignore[arg-type]  # passed on as they are
-        return ServerTls(tls_config, events=self.told, clock=self.clock)
+        return ServerTls(tls_config, events=self.events, clock=self.clock)
 
     def served(self, tls: ServerTls) -> bytes:
         """Return the certificate that a client sees now, in PEM."""
@@ -120,7 +120,7 @@ def test_renewed_certificate_is_served_within_a_second(files: Files) -> None:
     assert files.serves(tls, certificate)
     files.clock.now += 60
     assert files.serves(tls, certificate)
-    assert files.told.renewed == [str(files.certificate)]
+    assert files.events.renewed == [str(files.certificate)]
 
 
 def test_context_is_reused_while_files_are_unchanged(files: Files) -> None:
@@ -138,12 +138,12 @@ def test_old_certificate_is_served_until_new_key_arrives(files: Files) -> None:
     for _ in range(3):
         files.clock.now += 2
         assert files.serves(tls, old)
-    assert len(files.told.refused) == 1
-    assert str(files.key) in files.told.refused[0]
+    assert len(files.events.refused) == 1
+    assert str(files.key) in files.events.refused[0]
     files.write(key=key)
     files.clock.now += 2
     assert files.serves(tls, certificate)
-    assert len(files.told.renewed) == 1
+    assert len(files.events.renewed) == 1
 
 
 def test_old_certificate_is_served_if_file_is_missing_or_corrupt(files: Files) -> None:
@@ -156,8 +156,8 @@ def test_old_certificate_is_served_if_file_is_missing_or_corrupt(files: Files) -
     files.certificate.write_text("nonsense")
     files.clock.now += 2
     assert files.serves(tls, old)
-    assert len(files.told.refused) == 2
-    assert "No such file" in files.told.refused[0]
+    assert len(files.events.refused) == 2
+    assert "No such file" in files.events.refused[0]
     files.write(old)
     files.clock.now += 2
     assert files.serves(tls, old)
@@ -180,7 +180,7 @@ def test_symlink_swap_reloads_certificate(tmp_path: Path) -> None:
     os.replace(fresh, link)
     files.clock.now += 2
     assert files.serves(tls, certificate)
-    assert files.told.refused == []
+    assert files.events.refused == []
 
 
 def test_mismatched_key_at_startup_is_a_config_error(files: Files) -> None:
@@ -231,10 +231,10 @@ def test_client_certificate_user_is_email_then_common_name_then_dns_name(
 def test_no_user_unless_client_certificate_is_requested_and_presented(files: Files) -> None:
     clients = trustme.CA()
     clients.cert_pem.write_to_path(files.directory / "clients.pem")
-    asking = files.serve(client_ca_file=files.directory / "clients.pem")
-    session, _ = handshake(asking.context, trusting(files.authority))
-    assert asking.peer_user(session) is None
-    assert asking.session_info(session).client_cert is None
+    client_auth_tls = files.serve(client_ca_file=files.directory / "clients.pem")
+    session, _ = handshake(client_auth_tls.context, trusting(files.authority))
+    assert client_auth_tls.peer_user(session) is None
+    assert client_auth_tls.session_info(session).client_cert is None
     silent = files.serve()
     session, _ = handshake(silent.context, trusting(files.authority, clients.issue_cert("ada@example.org")))
     assert silent.peer_user(session) is None

@@ -65,13 +65,13 @@ class Dns:
 class Filter:
     """A spam filter that always gives the same result, or hangs."""
 
-    says: SpamResult | None = HAM
+    answer: SpamResult | None = HAM
     seen: list[bytes] = field(default_factory=list)
 
     async def scan(self, content: bytes, origin: Origin, stored_body: object = None) -> SpamResult:
         """Record the content and return the result."""
         self.seen.append(content)
-        if self.says is None:
+        if self.answer is None:
             await asyncio.Event().wait()
-        assert self.says is not None
-        return self.says
+        assert self.answer is not None
+        return self.answer

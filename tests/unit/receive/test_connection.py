@@ -110,13 +110,13 @@ async def test_processing_pauses_while_client_does_not_read_replies() -> None:
     assert harness.client.received.endswith(b"221 2.0.0 goodbye\r\n")
 
 
-PATIENT = {"smtp_range": "127.0.0.0/8", "smtp_greeting_delay": "100"}
+GREETING_DELAY = {"smtp_range": "127.0.0.0/8", "smtp_greeting_delay": "100"}
 SOON_S = 0.01
 
 
-def soon() -> PortPolicy:
+def short_delay_policy() -> PortPolicy:
     """Return the policy of a port with a short greeting delay."""
-    port = policy(**PATIENT)
+    port = policy(**GREETING_DELAY)
     port.options = replace(port.options, smtp_greeting_delay=SOON_S)
     return port
 
@@ -151,7 +151,7 @@ async def test_health_probes_do_not_block_this_host() -> None:
 
 
 async def test_talking_during_greeting_delay_gets_554() -> None:
-    harness = Harness().open(policy(**PATIENT))
+    harness = Harness().open(policy(**GREETING_DELAY))
     assert harness.client.received == b""
     harness.connection.data_received(b"EHLO client.test\r\n")
     assert harness.client.received.startswith(b"554 5.5.1 ")
@@ -160,7 +160,7 @@ async def test_talking_during_greeting_delay_gets_554() -> None:
 
 
 async def test_disconnect_during_greeting_delay_releases_slot() -> None:
-    harness = Harness().open(soon())
+    harness = Harness().open(short_delay_policy())
     harness.connection.connection_lost(None)
     assert harness.slots.released == [7]
     await asyncio.sleep(2 * SOON_S)
@@ -168,7 +168,7 @@ async def test_disconnect_during_greeting_delay_releases_slot() -> None:
 
 
 async def test_shutdown_during_greeting_delay_sends_421() -> None:
-    harness = Harness().open(policy(**PATIENT))
+    harness = Harness().open(policy(**GREETING_DELAY))
     await harness.service.stop(0)
     assert harness.client.received.startswith(b"421 4.3.2 ")
 
@@ -176,12 +176,12 @@ async def test_shutdown_during_greeting_delay_sends_421() -> None:
 @pytest.mark.parametrize("source", [None, ("127.0.0.9", 40112)], ids=["for itself", "for a client"])
 async def test_greeting_delay_is_skipped_behind_proxy(source: tuple[str, int] | None) -> None:
     header = ProxyHeader(source=source, destination=source, is_local=source is None)
-    harness = Harness().prepare().connect(policy(**PATIENT), header)
+    harness = Harness().prepare().connect(policy(**GREETING_DELAY), header)
     assert harness.client.received.startswith(b"220 ")
 
 
 async def test_greeting_is_sent_after_delay() -> None:
-    harness = Harness().open(soon())
+    harness = Harness().open(short_delay_policy())
     assert harness.client.received == b""
     async with asyncio.timeout(300):
         while not harness.client.received:
@@ -220,7 +220,7 @@ class AnyLogin:
 
 
 def inside_tls() -> Harness:
-    """Return a scene whose client has presented a certificate and sent EHLO."""
+    """Return a harness whose client has presented a certificate and sent EHLO."""
     harness = Harness().prepare()
     harness.service.configure({}, {25: CertificateTls()})
     harness.connect(policy(smtp_range="127.0.0.0/8", logins=AnyLogin()), tls=True)

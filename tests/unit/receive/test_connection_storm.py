@@ -35,7 +35,7 @@ WORDS = (
 )  # fmt: skip
 
 
-class Deciding:
+class RandomHook:
     """A hook and authentication backend that gives random answers after random delays."""
 
     supports_scram = True
@@ -61,7 +61,7 @@ class Deciding:
         """Return a random decision."""
         return await self._decide()
 
-    def for_session(self) -> Deciding:
+    def for_session(self) -> RandomHook:
         """Return this stateless hook."""
         return self
 
@@ -100,8 +100,8 @@ class Storm:
         self.harness = Harness(memory_bytes=rng.choice((500, 5_000, 1_000_000))).prepare()
         self.harness.service.configure({}, {25: NoCertificate()})
         self.harness.service.logins._failure_delay_s = 0
-        port_policy.hook = rng.choice((None, Deciding(rng)))
-        port_policy.authenticator = Deciding(rng)
+        port_policy.hook = rng.choice((None, RandomHook(rng)))
+        port_policy.authenticator = RandomHook(rng)
         self.clients: list[tuple[SmtpConnection, Client]] = []
         for _ in range(rng.randrange(1, 4)):
             self.harness.connect(port_policy, tls=rng.random() < 0.5)

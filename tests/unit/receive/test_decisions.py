@@ -17,17 +17,17 @@ from tests.unit.receive.fakes import NOW, facts, policy
 pytestmark = pytest.mark.compiled
 
 
-class Code:
-    """A hook or pipeline that returns *says*, or merges it into the message if it is a dictionary."""
+class ScriptedHook:
+    """A hook or pipeline that returns *answer*, or merges it into the message if it is a dictionary."""
 
-    def __init__(self, says: Decision | dict[str, Any]) -> None:
-        self.says = says
+    def __init__(self, answer: Decision | dict[str, Any]) -> None:
+        self.answer = answer
         self.asked: list[dict[str, Any]] = []
 
     async def message(self, message: dict[str, Any]) -> Decision:
         """Record the message and return the scripted answer."""
         self.asked.append(message)
-        return accept({**message, **self.says}) if isinstance(self.says, dict) else self.says
+        return accept({**message, **self.answer}) if isinstance(self.answer, dict) else self.answer
 
     run = message
 
@@ -38,7 +38,9 @@ class Code:
     recipient = sender
 
 
-def harness(hook: Code | None = None, pipeline: Code | None = None) -> tuple[ReceivedMessage, SessionContext]:
+def harness(
+    hook: ScriptedHook | None = None, pipeline: ScriptedHook | None = None
+) -> tuple[ReceivedMessage, SessionContext]:
     """Return a message for one recipient, and a session with this hook and pipeline."""
     port = policy()
     port.hook, port.pipeline = hook, pipeline
@@ -57,7 +59,10 @@ async def test_message_is_unchanged_without_hook_or_pipeline() -> None:
 
 
 async def test_pipeline_sees_changes_made_by_hook() -> None:
-    hook, pipeline = Code({"tags": ["a"], "recipients": ["new@example.com"]}), Code({"mime": "Subject: b\r\n\r\n"})
+    hook, pipeline = (
+        ScriptedHook({"tags": ["a"], "recipients": ["new@example.com"]}),
+        ScriptedHook({"mime": "Subject: b\r\n\r\n"}),
+    )
     draft, session = harness(hook, pipeline)
     await call_message_hooks(draft, session)
     assert (pipeline.asked[0]["tags"], pipeline.asked[0]["recipients"]) == (["a"], ["new@example.com"])
@@ -65,26 +70,26 @@ async def test_pipeline_sees_changes_made_by_hook() -> None:
     assert [(one.message_id, str(one.address)) for one in draft.recipients] == [("srv.id.2", "new@example.com")]
 
 
-@pytest.mark.parametrize(("says", "code"), [(reject("no"), 550), (defer("later"), 451)])
-async def test_hook_rejection_skips_pipeline(says: Decision, code: int) -> None:
-    pipeline = Code(accept())
-    draft, session = harness(Code(says), pipeline)
+@pytest.mark.parametrize(("answer", "code"), [(reject("no"), 550), (defer("later"), 451)])
+async def test_hook_rejection_skips_pipeline(answer: Decision, code: int) -> None:
+    pipeline = ScriptedHook(accept())
+    draft, session = harness(ScriptedHook(answer), pipeline)
     with pytest.raises(MessageRejected) as caught:
         await call_message_hooks(draft, session)
     assert (caught.value.reply.code, caught.value.stage) == (code, "hook")
-    assert caught.value.reason == f"smtp-hook: {says.text}"
+    assert caught.value.reason == f"smtp-hook: {answer.text}"
     assert pipeline.asked == []
 
 
 async def test_pipeline_deferral_is_attributed_to_pipeline() -> None:
-    draft, session = harness(Code(accept()), Code(defer("later")))
+    draft, session = harness(ScriptedHook(accept()), ScriptedHook(defer("later")))
     with pytest.raises(MessageRejected, match="smtp-pipeline: later"):
         await call_message_hooks(draft, session)
 
 
 @pytest.mark.parametrize("point", ["message", "pipeline"])
 async def test_dropped_message_records_which_hook_dropped_it(point: str) -> None:
-    dropping, passing = Code(replace(drop(), decided_by="exec:///x")), Code(accept())
+    dropping, passing = ScriptedHook(replace(drop(), decided_by="exec:///x")), ScriptedHook(accept())
     draft, session = harness(*((dropping, passing) if point == "message" else (passing, dropping)))
     with pytest.raises(MessageDropped) as caught:
         await call_message_hooks(draft, session)

@@ -18,9 +18,9 @@ POSTMASTER = Address("Postmaster", "")
 BARE = Address("ada", "")
 
 
-def demanding(mode: str) -> ReceiveOptions:
+def options_requiring(mode: str) -> ReceiveOptions:
     """Return port options with the same requirement for senders and recipients."""
-    overrides = [f"--smtp-{whose}-domain={mode}" for whose in ("sender", "recipient")]
+    overrides = [f"--smtp-{role}-domain={mode}" for role in ("sender", "recipient")]
     return load(path="/dev/null", environ={}, overrides=overrides).receive(25)
 
 
@@ -52,7 +52,7 @@ class SilentDns:
 async def refusals(path: Address, dns: Dns, mode: str) -> list[tuple[int, str | None]]:
     """Return the rejections of *path* as a sender and as a recipient."""
     check = DomainCheck(dns)
-    options = demanding(mode)
+    options = options_requiring(mode)
     replies = [await check.check_sender(path, options), await check.check_recipient(path, options)]
     return [(reply.code, reply.status) for reply in replies if reply is not None]
 
@@ -75,7 +75,7 @@ async def test_qualified_mode_makes_no_dns_queries() -> None:
 
 
 async def test_null_sender_is_exempt_from_domain_check() -> None:
-    options = demanding("resolvable")
+    options = options_requiring("resolvable")
     assert await DomainCheck(Dns()).check_sender(None, options) is None
 
 
@@ -115,7 +115,7 @@ async def test_unbracketed_ip_address_is_rejected_without_dns() -> None:
 
 
 async def test_hanging_dns_lookup_times_out_with_451() -> None:
-    options = demanding("resolvable")
+    options = options_requiring("resolvable")
     refusal = await DomainCheck(SilentDns(), timeout_s=0.01).check_sender(Address("ada", "a.test"), options)
     assert refusal is not None
     assert (refusal.code, refusal.status) == (451, "4.4.3")

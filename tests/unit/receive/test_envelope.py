@@ -48,7 +48,7 @@ class Harness:
         self.state, self.resolver = State(), Domains()
         self.state.local.add(LOCAL)
         self.resolver.unknown.add("nowhere.test")
-        self.desk = EnvelopeHandler(
+        self.handler = EnvelopeHandler(
             state=self.state, rates=Counts(), domains=DomainCheck(self.resolver),
             rejected_mail=no_evidence(ManualBroker()), events=events, now=lambda: 0.0,
         )  # fmt: skip
@@ -59,11 +59,11 @@ class Harness:
 
     def sender(self, path: Address | None = ADA) -> ReplyOrCoroutine:
         """Send MAIL."""
-        return self.desk.handle_mail(Mail(path, None, "7bit", smtputf8=False), self.facts)
+        return self.handler.handle_mail(Mail(path, None, "7bit", smtputf8=False), self.facts)
 
     def recipient(self, path: Address = GRACE) -> ReplyOrCoroutine:
         """Send RCPT."""
-        return self.desk.handle_rcpt(Rcpt(path), self.transaction, self.facts)
+        return self.handler.handle_rcpt(Rcpt(path), self.transaction, self.facts)
 
     def refusals(self) -> list[tuple[Any, ...]]:
         """Return the logged rejections."""
@@ -132,8 +132,8 @@ async def test_unresolvable_domains_are_rejected_except_for_local_recipients(hoo
 @pytest.mark.parametrize("hook", [None, Hook()], ids=["alone", "with a hook"])
 async def test_unqualified_addresses_are_rejected_unless_allowed(hook: Hook | None) -> None:
     bare = Address("grace", "")
-    for demand, is_positive in (("qualified", False), ("any", True)):
-        harness = Harness(hook, smtp_sender_domain=demand, smtp_recipient_domain=demand)
+    for requirement, is_positive in (("qualified", False), ("any", True)):
+        harness = Harness(hook, smtp_sender_domain=requirement, smtp_recipient_domain=requirement)
         assert (await resolve_reply(harness.sender(bare))).is_positive is is_positive
         assert (await resolve_reply(harness.recipient(bare))).is_positive is is_positive
         assert (await resolve_reply(harness.recipient(POSTMASTER))).is_positive

@@ -223,11 +223,11 @@ def test_overlong_address_is_omitted_from_reply() -> None:
     assert listed(Address("x" * 512, "example.com")) == ("test.id.1-1 accepted",)
 
 
-@pytest.mark.parametrize(("wish", "priority"), [(None, 0), (1000, 255)])
-async def test_null_or_huge_priority_from_hook_is_clamped(wish: object, priority: int) -> None:
+@pytest.mark.parametrize(("requested", "priority"), [(None, 0), (1000, 255)])
+async def test_null_or_huge_priority_from_hook_is_clamped(requested: object, priority: int) -> None:
     broker = ManualBroker()
     port_policy = policy()
-    port_policy.hook = Prioritising(wish)
+    port_policy.hook = Prioritising(requested)
     task = asyncio.create_task(intake(broker).accept(transaction(), CONTENT, facts(port_policy)))
     while not broker.waiting:
         await asyncio.sleep(0)
@@ -239,8 +239,8 @@ async def test_null_or_huge_priority_from_hook_is_clamped(wish: object, priority
 class Prioritising:
     """A hook that writes a priority into each message."""
 
-    def __init__(self, wish: object) -> None:
-        self._wish = wish
+    def __init__(self, requested: object) -> None:
+        self._wish = requested
 
     async def sender(self, session: dict[str, Any]) -> Decision:
         """Accept the sender."""

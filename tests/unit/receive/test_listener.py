@@ -24,7 +24,7 @@ from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.compiled
 
-PROXY, HONEST = "127.0.0.2", "127.0.0.1"
+PROXY, DIRECT_CLIENT = "127.0.0.2", "127.0.0.1"
 V1 = b"PROXY TCP4 192.0.2.1 198.51.100.2 40112 25\r\n"
 LOCAL = bytes.fromhex("0d0a0d0a000d0a515549540a20000000")
 HEADER = ProxyHeader(source=("192.0.2.1", 40112), destination=("198.51.100.2", 25))
@@ -62,7 +62,7 @@ class Server:
     sock: socket.socket = field(default_factory=socket.socket)
     handshake: HandshakeOptions | None = None
     wait_s: float = 0
-    welcome: frozenset[str] = frozenset()
+    allowed_ips: frozenset[str] = frozenset()
     served: asyncio.Queue[tuple[int | None, ProxyHeader | None, bytes]] = field(default_factory=asyncio.Queue)
     refused: asyncio.Queue[tuple[str, str]] = field(default_factory=asyncio.Queue)
     asked: list[tuple[str, int]] = field(default_factory=list)
@@ -88,9 +88,9 @@ class Server:
         return Greeter(self, slot, header)
 
     def admits(self, ip: str, slot: int) -> bool:
-        """Admit the IPs in ``welcome``."""
+        """Admit the IPs in ``allowed_ips``."""
         self.asked.append((ip, slot))
-        return ip in self.welcome
+        return ip in self.allowed_ips
 
     @contextmanager
     def connect(self, source: str, words: bytes) -> Iterator[socket.socket]:
@@ -133,7 +133,7 @@ async def secure_port(tmp_path: Path) -> AsyncIterator[Server]:
     authority.issue_cert("mx.test").private_key_and_cert_chain_pem.write_to_path(str(pem))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pem)
-    smtp_port = Server(Slots(2), handshake=HandshakeOptions(context, 20), welcome=frozenset(["192.0.2.1"]))
+    smtp_port = Server(Slots(2), handshake=HandshakeOptions(context, 20), allowed_ips=frozenset(["192.0.2.1"]))
     smtp_port.open()
     yield smtp_port
     smtp_port.acceptor.stop()
@@ -153,14 +153,14 @@ async def test_proxy_header_is_parsed_and_following_data_reaches_session(smtp_po
 
 
 async def test_proxy_header_from_untrusted_peer_is_treated_as_session_data(smtp_port: Server) -> None:
-    with smtp_port.connect(HONEST, b"") as client:
+    with smtp_port.connect(DIRECT_CLIENT, b"") as client:
         assert not await smtp_port.early.get()
         client.send(V1)
         assert (await smtp_port.served.get())[1:] == (None, V1)
 
 
 async def test_early_data_is_flagged_and_discarded(smtp_port: Server) -> None:
-    with smtp_port.connect(HONEST, b"EHLO client.test\r\n") as client:
+    with smtp_port.connect(DIRECT_CLIENT, b"EHLO client.test\r\n") as client:
         assert await smtp_port.early.get()
         client.send(b"NOOP\r\n")
         assert (await smtp_port.served.get())[2] == b"NOOP\r\n"
@@ -169,15 +169,15 @@ async def test_early_data_is_flagged_and_discarded(smtp_port: Server) -> None:
 async def test_error_before_session_closes_client_and_releases_slot(smtp_port: Server) -> None:
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
     smtp_port.early = None  # type: ignore[assignment]  # the greeter fails
-    with smtp_port.connect(HONEST, b"") as client:
+    with smtp_port.connect(DIRECT_CLIENT, b"") as client:
         assert await is_closed(client)
         assert smtp_port.slots.held == set()
 
 
 async def test_reset_or_eof_does_not_count_as_early_talking(smtp_port: Server) -> None:
-    with smtp_port.connect(HONEST, b"") as client:
+    with smtp_port.connect(DIRECT_CLIENT, b"") as client:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    with smtp_port.connect(HONEST, b"") as client:
+    with smtp_port.connect(DIRECT_CLIENT, b"") as client:
         client.shutdown(socket.SHUT_WR)
         assert [await smtp_port.early.get(), await smtp_port.early.get()] == [False, False]
 
@@ -206,7 +206,11 @@ async def test_proxy_header_timeout_closes_connection(smtp_port: Server, monkeyp
 
 
 async def test_waiting_for_proxy_header_uses_a_slot(smtp_port: Server) -> None:
-    with smtp_port.connect(PROXY, V1[:20]), smtp_port.connect(PROXY, b""), smtp_port.connect(HONEST, b"") as client:
+    with (
+        smtp_port.connect(PROXY, V1[:20]),
+        smtp_port.connect(PROXY, b""),
+        smtp_port.connect(DIRECT_CLIENT, b"") as client,
+    ):
         await smtp_port.early.get()
         client.send(b"x")
         assert (await smtp_port.served.get())[0] is None
@@ -259,7 +263,7 @@ async def full_port() -> AsyncIterator[Server]:
 async def test_slot_wait_is_measured_per_client(full_port: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     waited = iter((3600.0, 0.0))
     monkeypatch.setattr(listener, "connection_age_s", lambda _client: next(waited))
-    with full_port.connect(HONEST, b"") as first, full_port.connect(HONEST, b"") as second:
+    with full_port.connect(DIRECT_CLIENT, b"") as first, full_port.connect(DIRECT_CLIENT, b"") as second:
         await full_port.early.get()
         first.send(b"x")
         assert (await full_port.served.get())[0] is None
@@ -273,7 +277,7 @@ async def test_slot_wait_is_measured_per_client(full_port: Server, monkeypatch: 
 
 async def test_client_waiting_for_slot_gets_a_session_at_shutdown(full_port: Server) -> None:
     """The session then tells it that the server is shutting down."""
-    with full_port.connect(HONEST, b"") as client:
+    with full_port.connect(DIRECT_CLIENT, b"") as client:
         while full_port.acceptor._waiting_client is None:
             await asyncio.sleep(0.01)
         full_port.acceptor.stop()
@@ -291,7 +295,7 @@ async def test_idle_connection_is_closed_when_out_of_file_descriptors(
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(socket.socket, "accept", refuse)
-    with smtp_port.connect(HONEST, b"") as client:
+    with smtp_port.connect(DIRECT_CLIENT, b"") as client:
         await smtp_port.early.get()
         client.send(b"x")
         assert (await smtp_port.served.get())[2] == b"x"
@@ -348,7 +352,7 @@ async def test_accept_burst_leaves_part_of_backlog_to_other_processes(smtp_port:
     smtp_port.slots._free = list(range(10))
     with ExitStack() as clients:
         for _ in range(10):
-            clients.enter_context(smtp_port.connect(HONEST, b""))
+            clients.enter_context(smtp_port.connect(DIRECT_CLIENT, b""))
         wait_until(lambda: listener.backlog_length(smtp_port.sock) == 10, "all to be connected")
         smtp_port.acceptor._on_readable()
         assert (len(smtp_port.slots.held), listener.backlog_length(smtp_port.sock)) == (6, 4)

@@ -23,7 +23,7 @@ LOGIN = PasswordLogin("PLAIN", "ada", "hunter2")
 WANTED = ScramKeysRequest("SCRAM-SHA-256", "ada")
 
 
-class BackEnds:
+class FixedBackend:
     """A backend that always returns *verdict* and records its calls in ``asked``."""
 
     supports_scram = True
@@ -50,14 +50,14 @@ class Harness:
         self, verdict: AuthVerdict = AuthVerdict.REFUSED, *, failure_delay_s: float = 0.0, **options: str
     ) -> None:
         events, self.lines = event_log()
-        self.state, self.counts, self.back_ends = State(), Counts(), BackEnds(verdict)
-        misdeeds = AbuseTracker(counts=self.counts, state=self.state, now=lambda: 0.0)
-        self.desk = AuthHandler(abuse_tracker=misdeeds, events=events, failure_delay_s=failure_delay_s)
+        self.state, self.counts, self.back_ends = State(), Counts(), FixedBackend(verdict)
+        abuse_tracker = AbuseTracker(counts=self.counts, state=self.state, now=lambda: 0.0)
+        self.handler = AuthHandler(abuse_tracker=abuse_tracker, events=events, failure_delay_s=failure_delay_s)
         self.facts: SessionContext = facts(policy(**({"smtp_auth_failures": "2"} | options)))
 
-    async def say(self, event: PasswordLogin | ScramKeysRequest | ScramFinished) -> Any:
+    async def handle(self, event: PasswordLogin | ScramKeysRequest | ScramFinished) -> Any:
         """Return the handler's reply to an event."""
-        return await self.desk.respond(event, self.back_ends, self.facts)
+        return await self.handler.respond(event, self.back_ends, self.facts)
 
 
 def logged(lines: Lines) -> list[dict[str, Any]]:
@@ -76,7 +76,7 @@ def logged(lines: Lines) -> list[dict[str, Any]]:
 async def test_backend_verdict_determines_reply_and_log_event(verdict: AuthVerdict, answer: object, event: str) -> None:
     """The user is logged only on success, and the password never."""
     harness = Harness(verdict)
-    assert await harness.say(LOGIN) == answer
+    assert await harness.handle(LOGIN) == answer
     assert harness.back_ends.asked == [("ada", "hunter2", "198.51.100.7")]
     line = {"event": event, "session_id": "s-1", "peer_ip": "198.51.100.7", "mechanism": "PLAIN"}
     assert logged(harness.lines) == [line | ({"user": "ada"} if verdict is AuthVerdict.ACCEPTED else {})]
@@ -84,45 +84,45 @@ async def test_backend_verdict_determines_reply_and_log_event(verdict: AuthVerdi
 
 async def test_backend_outage_does_not_count_as_failed_login() -> None:
     harness = Harness(AuthVerdict.UNAVAILABLE)
-    assert [await harness.say(LOGIN) for _ in range(5)] == [codes.AUTH_TEMPORARY_FAILURE] * 5
+    assert [await harness.handle(LOGIN) for _ in range(5)] == [codes.AUTH_TEMPORARY_FAILURE] * 5
     assert harness.counts.counts == {}
 
 
 async def test_too_many_failures_lock_out_and_block_client() -> None:
     harness = Harness()
     guesses = (LOGIN, PasswordLogin("PLAIN", "ada", "hunter3"))
-    assert [await harness.say(guess) for guess in guesses] == [codes.LOGIN_FAILED, codes.TOO_MANY_LOGINS]
+    assert [await harness.handle(guess) for guess in guesses] == [codes.LOGIN_FAILED, codes.TOO_MANY_LOGINS]
     assert harness.state.added == [("198.51.100.7", "2 failed logins")]
     harness.back_ends.verdict = AuthVerdict.ACCEPTED
     asked = len(harness.back_ends.asked)
-    assert await harness.say(LOGIN) == codes.TOO_MANY_LOGINS
-    assert await harness.say(WANTED) == codes.TOO_MANY_LOGINS
+    assert await harness.handle(LOGIN) == codes.TOO_MANY_LOGINS
+    assert await harness.handle(WANTED) == codes.TOO_MANY_LOGINS
     assert len(harness.back_ends.asked) == asked
 
 
 async def test_lockout_applies_without_block_when_protection_is_off() -> None:
     harness = Harness(smtp_protection="false")
-    assert [await harness.say(LOGIN) for _ in range(2)] == [codes.LOGIN_FAILED, codes.TOO_MANY_LOGINS]
+    assert [await harness.handle(LOGIN) for _ in range(2)] == [codes.LOGIN_FAILED, codes.TOO_MANY_LOGINS]
     assert harness.state.added == []
 
 
 async def test_scram_results_are_counted_like_password_logins() -> None:
     harness = Harness()
-    assert await harness.say(WANTED) == make_fake_keys("ada", secret=b"")
-    assert await harness.say(ScramFinished("SCRAM-SHA-256", "ada", ok=True)) == codes.AUTH_SUCCEEDED
-    assert await harness.say(ScramFinished("SCRAM-SHA-256", "ada", ok=False)) == codes.LOGIN_FAILED
-    assert await harness.say(ScramFinished("SCRAM-SHA-256", "ada", ok=False)) == codes.TOO_MANY_LOGINS
+    assert await harness.handle(WANTED) == make_fake_keys("ada", secret=b"")
+    assert await harness.handle(ScramFinished("SCRAM-SHA-256", "ada", ok=True)) == codes.AUTH_SUCCEEDED
+    assert await harness.handle(ScramFinished("SCRAM-SHA-256", "ada", ok=False)) == codes.LOGIN_FAILED
+    assert await harness.handle(ScramFinished("SCRAM-SHA-256", "ada", ok=False)) == codes.TOO_MANY_LOGINS
     assert [line.get("user") for line in logged(harness.lines)] == ["ada", None, None]
 
 
 async def test_failure_is_counted_before_delayed_reply() -> None:
     """Disconnecting early does not avoid the count."""
     harness = Harness(failure_delay_s=600.0)
-    asking = asyncio.create_task(harness.say(LOGIN))
+    login_task = asyncio.create_task(harness.handle(LOGIN))
     for _ in range(5):
         await asyncio.sleep(0)
-    assert not asking.done()
+    assert not login_task.done()
     assert harness.counts.counts[b"login " + client_key("198.51.100.7")] == 1
-    asking.cancel()
+    login_task.cancel()
     with pytest.raises(asyncio.CancelledError):
-        await asking
+        await login_task

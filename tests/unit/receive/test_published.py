@@ -25,7 +25,7 @@ from tests.unit.receive.fakes import NOW, ManualBroker, State, event_log, facts,
 pytestmark = pytest.mark.compiled
 
 CONTENT = b"From: Ada <ada@example.org>\r\nSubject: hello\r\n\r\nit works\r\n"
-ORDERS = {
+MQ_HEADERS = {
     "envelope": "<>", "ip": "192.0.2.1", "pool": "bulk", "tag": "spring", "delayed": "2026-05-01 06:00:00",
     "maxdelivertime": "600", "maxattempts": "3", "retries": "60,120", "inlinecss": "no", "keepmime": "no",
     "priority": "9", "security": "required", "results-queue": "a", "success-queue": "b", "failure-queue": "c",
@@ -95,11 +95,11 @@ async def test_message_from_minimal_session_matches_schema() -> None:
 
 
 async def test_properties_from_all_x_mq_headers_match_inbox_and_outbox_schemas() -> None:
-    assert set(HEADER_SPECS) - set(ORDERS) == {
+    assert set(HEADER_SPECS) - set(MQ_HEADERS) == {
         "smarthost-username",
         "smarthost-password",
     }  # delivery logs in nowhere yet
-    content = b"".join(f"X-MQ-{name}: {value}\r\n".encode() for name, value in ORDERS.items()) + CONTENT
+    content = b"".join(f"X-MQ-{name}: {value}\r\n".encode() for name, value in MQ_HEADERS.items()) + CONTENT
     for message in await published(transaction(), content, session(), 2):
         assert problems("inbox", message) == []
         assert problems("outbox", message) == []

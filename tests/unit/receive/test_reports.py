@@ -37,7 +37,7 @@ class Broker(PromptBroker):
         return found
 
 
-async def take(
+async def submit(
     content: bytes,
     *recipients: Address,
     archive: str = "",
@@ -61,7 +61,7 @@ async def take(
 
 
 async def test_only_local_recipients_copy_goes_to_reports_queue() -> None:
-    code, published, _ = await take(dsn_mail(), OURS, GRACE)
+    code, published, _ = await submit(dsn_mail(), OURS, GRACE)
     assert code == 250
     assert published.routes() == [
         ("reports", REPORT_TYPE, str(OURS), "dsn"),
@@ -73,42 +73,42 @@ async def test_only_local_recipients_copy_goes_to_reports_queue() -> None:
     ("queues", "queue"), [({"reports": None}, "local"), ({"reports": None, "local": None}, "inbox")]
 )
 async def test_reports_fall_back_to_local_queue_then_inbox(queues: dict[str, None], queue: str) -> None:
-    _, published, _ = await take(dsn_mail(), OURS, **queues)
+    _, published, _ = await submit(dsn_mail(), OURS, **queues)
     assert published.routes() == [(queue, INBOX_TYPE, str(OURS), "dsn")]
 
 
 async def test_reports_are_kept_when_other_mail_is_discarded() -> None:
-    _, published, _ = await take(dsn_mail(), OURS, local=None, inbox=None)
+    _, published, _ = await submit(dsn_mail(), OURS, local=None, inbox=None)
     assert published.routes() == [("reports", REPORT_TYPE, str(OURS), "dsn")]
-    _, published, _ = await take(PLAIN, OURS, local=None, inbox=None)
+    _, published, _ = await submit(PLAIN, OURS, local=None, inbox=None)
     assert published.routes() == []
 
 
 async def test_ordinary_local_mail_has_no_report_property() -> None:
-    _, published, lines = await take(PLAIN, OURS)
+    _, published, lines = await submit(PLAIN, OURS)
     assert published.routes() == [("local", INBOX_TYPE, str(OURS), None)]
     assert [line["event"] for line in lines] == ["message.accepted"]
 
 
 async def test_archive_copy_is_not_treated_as_report() -> None:
-    _, published, _ = await take(dsn_mail(), OURS, archive=str(ARCHIVE))
+    _, published, _ = await submit(dsn_mail(), OURS, archive=str(ARCHIVE))
     assert published.routes() == [
         ("reports", REPORT_TYPE, str(OURS), "dsn"),
         ("local", INBOX_TYPE, str(ARCHIVE), None),
     ]
-    _, published, _ = await take(dsn_mail(), GRACE, archive=str(ARCHIVE))
+    _, published, _ = await submit(dsn_mail(), GRACE, archive=str(ARCHIVE))
     assert [route[0] for route in published.routes()] == ["local", "inbox"]
 
 
 async def test_verp_is_decoded_only_with_one_local_recipient() -> None:
     for recipients, named in (([VERP], "gone@remote.example"), ([VERP, OURS], None)):
-        _, published, _ = await take(dsn_mail(), *recipients)
+        _, published, _ = await submit(dsn_mail(), *recipients)
         assert orjson.loads(published.messages[0][1].body)["report"].get("verp") == named
 
 
 async def test_recognized_report_is_logged_and_counted() -> None:
     before = reports.REPORTS_RECOGNIZED.labels("dmarc")._value.get()
-    _, published, lines = await take(aggregate_mail(), OURS, envelope=GRACE)
+    _, published, lines = await submit(aggregate_mail(), OURS, envelope=GRACE)
     [line] = [line for line in lines if line["event"] == "report.recognised"]
     assert (line["report"], line["reverse_path"], line["forward_path"]) == ("dmarc", str(GRACE), str(OURS))
     assert published.messages[0][1].correlation_id == f"{line['message_id']}.1"
@@ -120,7 +120,7 @@ async def test_report_is_accepted_as_ordinary_mail_if_parser_crashes(monkeypatch
         raise RuntimeError("oh")
 
     monkeypatch.setattr(reports, "parse_report", broken)
-    code, published, lines = await take(dsn_mail(), OURS)
+    code, published, lines = await submit(dsn_mail(), OURS)
     assert (code, published.routes()) == (250, [("local", INBOX_TYPE, str(OURS), None)])
     assert "bug" in [line["event"] for line in lines]
 
@@ -132,7 +132,7 @@ LONG = aggregate_mail(AGGREGATE.replace(RECORD, RECORD * 2000))
 @pytest.mark.parametrize("room", [20, 100, 5000, 200_000])
 async def test_report_property_is_truncated_to_fit_broker_limit(room: int) -> None:
     max_bytes = reports.JSON_OVERHEAD_BYTES + (len(LONG) + 2) // 3 * 4 + room
-    code, published, _ = await take(LONG, OURS, broker_max_bytes=max_bytes)
+    code, published, _ = await submit(LONG, OURS, broker_max_bytes=max_bytes)
     assert code == 250
     ((queue, queue_message),) = published.messages
     assert len(queue_message.body) <= max_bytes
@@ -143,5 +143,5 @@ async def test_report_property_is_truncated_to_fit_broker_limit(room: int) -> No
 
 
 async def test_concurrent_large_reports_are_all_parsed() -> None:
-    done = await asyncio.gather(*(take(LONG, OURS) for _ in range(8)))
+    done = await asyncio.gather(*(submit(LONG, OURS) for _ in range(8)))
     assert [published.routes()[0][0] for _, published, _ in done] == ["reports"] * 8

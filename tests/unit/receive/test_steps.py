@@ -39,7 +39,7 @@ class IntakeResult(NamedTuple):
     log: dict[str, Any]
 
 
-async def take(content: bytes, port_policy: PortPolicy) -> IntakeResult:
+async def submit(content: bytes, port_policy: PortPolicy) -> IntakeResult:
     """Submit a message on a port."""
     broker, (events, lines) = PromptBroker(), event_log()
     intake = Intake(
@@ -49,12 +49,12 @@ async def take(content: bytes, port_policy: PortPolicy) -> IntakeResult:
     transaction = MailTransaction(Address("ada", "example.org"), forward_paths=[Address("grace", "example.com")])
     reply = await intake.accept(transaction, content, facts(port_policy))
     found = json.loads(broker.messages[0][1].body) if broker.messages else {}
-    _, _, taken = decode_content(found).partition(b"@relay.test>\r\n") if found else (b"", b"", b"")
-    return IntakeResult(reply, found, taken, lines.records[-1])
+    _, _, original_content = decode_content(found).partition(b"@relay.test>\r\n") if found else (b"", b"", b"")
+    return IntakeResult(reply, found, original_content, lines.records[-1])
 
 
 async def prepared(content: bytes = CONTENT, **options: str) -> IntakeResult:
-    return await take(content, policy(**options))
+    return await submit(content, policy(**options))
 
 
 async def test_x_mq_headers_become_properties_and_are_removed() -> None:
@@ -135,7 +135,7 @@ async def checked(
     port_policy = policy(**options)
     port_policy.checks = CheckRunner(dns or Dns(), events=event_log()[0])
     port_policy.spam = spam
-    return await take(content, port_policy)
+    return await submit(content, port_policy)
 
 
 async def test_checks_run_on_original_content() -> None:
@@ -186,7 +186,7 @@ async def test_forged_authentication_results_are_removed() -> None:
         settings().receive(25), port=25, hostnames=Names(), broker_max_bytes=None, starttls=False,
         local_authserv_ids=("found.test",),
     )  # fmt: skip
-    result = await take(content, port_policy)
+    result = await submit(content, port_policy)
     assert result.content == forged % b"mx.example" + GUARDED.replace(b"X-MQ-Tag: a\r\n", b"")
 
 
@@ -200,7 +200,7 @@ async def test_pipeline_can_read_but_not_change_check_results() -> None:
         return message | {"checks": [], "tags": ["b"]}
 
     port_policy.pipeline = Pipeline(change)  # type: ignore[assignment]  # run is all that is asked of it
-    result = await take(GUARDED, port_policy)
+    result = await submit(GUARDED, port_policy)
     assert seen == ["pass"]
     assert (result.json["checks"][0]["spf"], result.json["tags"]) == ("pass", ["b"])
 
@@ -225,7 +225,7 @@ async def piped(change: Change, **options: str) -> dict[str, Any]:
     """Return `extracted` after a step changed the message."""
     port_policy = policy(**options)
     port_policy.pipeline = Pipeline(change)  # type: ignore[assignment]  # run is all that is asked of it
-    found: dict[str, Any] = (await take(HTML, port_policy)).json.get("extracted", {})
+    found: dict[str, Any] = (await submit(HTML, port_policy)).json.get("extracted", {})
     return found
 
 

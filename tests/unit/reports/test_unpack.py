@@ -90,7 +90,7 @@ def test_corrupt_or_unsupported_archive_is_not_a_report(packed: bytes) -> None:
 def test_decompression_bomb_stops_at_limit(pack: object) -> None:
     bomb = pack(bytes(50_000_000))  # type: ignore[operator]  # one of the two above
     budget, seen = UnpackBudget(1_000_000), 0
-    with pytest.raises(NotAReport):  # noqa: PT012  # how much came out before counts
+    with pytest.raises(NotAReport):  # noqa: PT012  # the output before the error is checked too
         for piece in decompress(bomb, budget):
             seen += len(piece)
     assert 900_000 < seen <= 1_000_000

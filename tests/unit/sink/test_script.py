@@ -134,19 +134,19 @@ def test_to_condition_matches_current_recipient_at_rcpt_and_any_later() -> None:
 
 def test_next_rule_applies_when_percentage_rule_does_not_fire() -> None:
     faults = FaultInjector(parse_script("rcpt 50%: 450 half\nrcpt: 550 rest", "").rules)
-    given = [fault.reply for _ in range(4) if (fault := faults.next_fault("rcpt", harness())) and fault.reply]
-    assert [each.code for each in given] == [550, 450, 550, 450]
+    replies = [fault.reply for _ in range(4) if (fault := faults.next_fault("rcpt", harness())) and fault.reply]
+    assert [each.code for each in replies] == [550, 450, 550, 450]
 
 
 def test_percentage_rules_are_reproducible_by_seed() -> None:
     [rule] = parse_line("rcpt 30%: drop").rules
 
-    def occasions(seed: int) -> list[bool]:
+    def fault_pattern(seed: int) -> list[bool]:
         faults = FaultInjector([rule], seed=seed)
         return [faults.next_fault("rcpt", harness()) is not None for _ in range(1000)]
 
-    assert occasions(1) == occasions(1) != occasions(2)
-    assert 250 < sum(occasions(1)) < 350
+    assert fault_pattern(1) == fault_pattern(1) != fault_pattern(2)
+    assert 250 < sum(fault_pattern(1)) < 350
 
 
 def test_last_matching_setting_wins_and_lists_accumulate() -> None:
@@ -272,10 +272,10 @@ def test_messages_are_limited_per_connection_and_per_minute() -> None:
     "content", [b".\r\n", b"a\r\n.\r\n", b"..\r\n\r\n.\r\n", b"\r\n.\r\n", b"a\r\n.b\r\n.\n.\r\n.\r\n"]
 )
 def test_pipelined_commands_after_final_dot_are_not_counted_as_content(content: bytes) -> None:
-    behind = b"MAIL FROM:<a@b>\r\n.\r\n"
-    assert measure_content_size(content + behind, at_start=True) == len(content)
+    trailing = b"MAIL FROM:<a@b>\r\n.\r\n"
+    assert measure_content_size(content + trailing, at_start=True) == len(content)
     held, taken = bytearray(), b""
-    for octet in content + behind:
+    for octet in content + trailing:
         held.append(octet)
         size = measure_content_size(held, at_start=not taken)
         taken += bytes(held[:size])

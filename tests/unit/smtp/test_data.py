@@ -85,12 +85,19 @@ def test_bare_cr_or_lf_is_detected_at_block_boundaries(odd: bytes) -> None:
     content = b"x" * 70 + b"\r\n"
     content *= 2000
     assert not has_bare_cr_or_lf(content)
-    seam = 64 * 1024
-    for place in (0, 1, *range(seam - 75, seam + 75), len(content) - 2, len(content) - 1, len(content)):
-        before, behind = content[:place], content[place:]
-        if behind.startswith(b"\n"):  # between CR and LF
+    block_boundary = 64 * 1024
+    for place in (
+        0,
+        1,
+        *range(block_boundary - 75, block_boundary + 75),
+        len(content) - 2,
+        len(content) - 1,
+        len(content),
+    ):
+        before, after = content[:place], content[place:]
+        if after.startswith(b"\n"):  # between CR and LF
             continue
-        assert has_bare_cr_or_lf(before + odd + behind), place
+        assert has_bare_cr_or_lf(before + odd + after), place
 
 
 def test_content_with_crlf_endings_is_not_copied() -> None:

@@ -82,8 +82,8 @@ def test_failed_logins_count_toward_error_limit() -> None:
 
 def test_backend_outage_does_not_count_toward_error_limit() -> None:
     session = session_after_ehlo(max_errors=1)
-    away = b"AUTH PLAIN " + base64(b"\0away\0x") + b"\r\n"
-    assert play(session, away * 3)[0] == ["454 4.7.0"] * 3
+    unavailable = b"AUTH PLAIN " + base64(b"\0away\0x") + b"\r\n"
+    assert play(session, unavailable * 3)[0] == ["454 4.7.0"] * 3
     assert session.user is None
 
 

@@ -137,10 +137,11 @@ def test_data_after_bdat_gets_503() -> None:
 
 
 @pytest.mark.parametrize(
-    "spoilt", [b"BDAT 5\0\r\n", b"BDAT 5\nLAST\r\n", b"BDAT " + b"5" * 30 + b"\r\n", b"bdat" + b" " * 3000 + b"5\r\n"]
+    "malformed",
+    [b"BDAT 5\0\r\n", b"BDAT 5\nLAST\r\n", b"BDAT " + b"5" * 30 + b"\r\n", b"bdat" + b" " * 3000 + b"5\r\n"],
 )
-def test_malformed_bdat_command_ends_session(spoilt: bytes) -> None:
-    for blocks in ([ENVELOPE + spoilt + SECOND], octets(ENVELOPE + spoilt + SECOND)):
+def test_malformed_bdat_command_ends_session(malformed: bytes) -> None:
+    for blocks in ([ENVELOPE + malformed + SECOND], octets(ENVELOPE + malformed + SECOND)):
         played = SessionRun(blocks)
         assert played.codes[-1] == "501 5.5.4"
         assert played.session.state == "finished"

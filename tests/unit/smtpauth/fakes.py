@@ -10,9 +10,9 @@ from mtaq.model.login import AuthVerdict
 
 @dataclass
 class Scripted:
-    """A backend that returns or raises *says*, or hangs if it is ``None``."""
+    """A backend that returns or raises *answer*, or hangs if it is ``None``."""
 
-    says: AuthVerdict | Exception | None
+    answer: AuthVerdict | Exception | None
     name: str = "scripted://"
     max_concurrency: int = 10
     asked: list[tuple[str, str, str]] = field(default_factory=list)
@@ -27,12 +27,12 @@ class Scripted:
         self.most_asked = max(self.most_asked, self.now_asked)
         try:
             await asyncio.sleep(0)
-            if self.says is None:
+            if self.answer is None:
                 await asyncio.Event().wait()
-            if isinstance(self.says, Exception):
-                raise self.says
-            assert self.says is not None
-            return self.says
+            if isinstance(self.answer, Exception):
+                raise self.answer
+            assert self.answer is not None
+            return self.answer
         finally:
             self.now_asked -= 1
 

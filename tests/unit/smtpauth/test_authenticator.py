@@ -36,7 +36,7 @@ def make_authenticator(*backends, clock=None, timeout_s=10.0):
 
 
 @pytest.mark.parametrize(
-    ("says", "verdict", "asked"),
+    ("answers", "verdict", "asked"),
     [
         ([ACCEPTED, REFUSED], ACCEPTED, 1),
         ([REFUSED, ACCEPTED], ACCEPTED, 2),
@@ -48,9 +48,9 @@ def make_authenticator(*backends, clock=None, timeout_s=10.0):
         ([], REFUSED, 0),
     ],
 )
-async def test_first_accepting_backend_wins(says, verdict, asked):
+async def test_first_accepting_backend_wins(answers, verdict, asked):
     """If none accepts and one is unavailable, the verdict is "unavailable"."""
-    backends = [Scripted(word) for word in says]
+    backends = [Scripted(answer) for answer in answers]
     authenticator, _ = make_authenticator(*backends)
     assert await authenticator.check("ada", "secret", client_ip=IP) is verdict
     assert sum(len(backend.asked) for backend in backends) == asked
@@ -105,9 +105,9 @@ async def test_successful_login_is_cached_for_a_minute():
     assert len(backend.asked) == 5
 
 
-@pytest.mark.parametrize("says", [REFUSED, OSError("down")])
-async def test_rejections_and_errors_are_not_cached(says):
-    backend = Scripted(says)
+@pytest.mark.parametrize("answer", [REFUSED, OSError("down")])
+async def test_rejections_and_errors_are_not_cached(answer):
+    backend = Scripted(answer)
     authenticator, _ = make_authenticator(backend)
     for _ in range(2):
         await authenticator.check("ada", "x", client_ip=IP)
@@ -164,5 +164,5 @@ async def test_cancelled_check_releases_backend_slot():
         await asyncio.sleep(0)
     waiting.cancel()
     await asyncio.gather(waiting, return_exceptions=True)
-    backend.says = ACCEPTED
+    backend.answer = ACCEPTED
     assert await authenticator.check("bob", "x", client_ip=IP) is ACCEPTED

@@ -60,9 +60,9 @@ async def test_first_scram_lookup_derives_keys_for_all_users(monkeypatch):
 
 async def test_key_derivation_survives_cancelled_caller():
     backend = HardcodedBackend({"ada": "secret"}, scram_secret=SECRET)
-    asking = asyncio.create_task(backend.scram_keys("ada"))
+    task = asyncio.create_task(backend.scram_keys("ada"))
     await asyncio.sleep(0)
-    asking.cancel()
+    task.cancel()
     assert await backend.scram_keys("ada") is not None
 
 

@@ -60,11 +60,11 @@ async def test_concurrent_programs_do_not_inherit_each_others_stdin(tmp_path):
 async def test_program_cancelled_during_startup_is_killed(tmp_path):
     backend = program(tmp_path, "sleep 600; exit 0")
     for _ in range(5):
-        asking = asyncio.create_task(backend.check("ada", "secret", IP))
+        task = asyncio.create_task(backend.check("ada", "secret", IP))
         await asyncio.sleep(0)
-        asking.cancel()
+        task.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await asking
+            await task
     await asyncio.get_running_loop().shutdown_default_executor()  # wait for pending process starts
     async with asyncio.timeout(MAX_WAIT_S):
         while is_running(str(tmp_path)):
@@ -106,15 +106,15 @@ async def test_program_need_not_read_stdin(tmp_path):
 
 async def test_cancelled_program_is_killed_with_its_children(tmp_path):
     backend = program(tmp_path, f"sleep 600 & echo $! > {tmp_path}/new; mv {tmp_path}/new {tmp_path}/child; wait")
-    asking = asyncio.create_task(backend.check("ada", "secret", IP))
+    task = asyncio.create_task(backend.check("ada", "secret", IP))
     async with asyncio.timeout(MAX_WAIT_S):
         while not (tmp_path / "child").exists():
             await asyncio.sleep(0.01)
-        asking.cancel()
-        await asyncio.wait([asking])
+        task.cancel()
+        await asyncio.wait([task])
         while is_alive(int((tmp_path / "child").read_text())):
             await asyncio.sleep(0.01)
-    assert asking.cancelled()
+    assert task.cancelled()
 
 
 def is_alive(pid: int) -> bool:

@@ -23,9 +23,9 @@ ORIGIN = Origin(
 
 @dataclass
 class Scripted:
-    """A filter that returns or raises *says*, or hangs if it is ``None``."""
+    """A filter that returns or raises *answer*, or hangs if it is ``None``."""
 
-    says: SpamResult | Exception | None
+    answer: SpamResult | Exception | None
     name: str = "scripted"
     max_bytes: int = 1000
     max_concurrency: int = 0
@@ -39,11 +39,11 @@ class Scripted:
         self.peak_concurrency = max(self.peak_concurrency, self.max_concurrency)
         try:
             await asyncio.sleep(0)
-            if self.says is None:
+            if self.answer is None:
                 await asyncio.Event().wait()
-            if isinstance(self.says, Exception):
-                raise self.says
-            assert self.says is not None
-            return self.says
+            if isinstance(self.answer, Exception):
+                raise self.answer
+            assert self.answer is not None
+            return self.answer
         finally:
             self.max_concurrency -= 1

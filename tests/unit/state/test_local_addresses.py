@@ -105,7 +105,7 @@ def test_invalid_stored_regex_does_not_break_other_rules():
     assert found.find(Address("(", "example.com")) is None
 
 
-CATASTROPHES = [
+BACKTRACKING_PATTERNS = [
     ("(a+)+b", "regex"),
     ("(a|aa)+b", "regex"),
     ("(.*)(.*)(.*)(.*)(.*)(.*)(.*)(.*)b", "regex"),
@@ -114,7 +114,7 @@ CATASTROPHES = [
 ]
 
 
-@pytest.mark.parametrize(("pattern", "kind"), CATASTROPHES)
+@pytest.mark.parametrize(("pattern", "kind"), BACKTRACKING_PATTERNS)
 def test_patterns_do_not_backtrack_catastrophically(pattern, kind):
     found = LocalAddresses([LocalAddress(pattern=pattern, kind=kind, created_at=NOW)])
     for number in range(20):

@@ -16,7 +16,7 @@ from tests.support.rules import START, Clock, about, rule_set, suppression
 ANN = Address("Ann", "example.com")
 
 
-def holding(*entries, clock: Clock | None = None) -> LiveRules:
+def rules_with(*entries, clock: Clock | None = None) -> LiveRules:
     """Return a rule set with these suppressions."""
     live = rule_set(clock=clock)
     live.tables["suppressions"] = Suppressions()
@@ -25,7 +25,7 @@ def holding(*entries, clock: Clock | None = None) -> LiveRules:
 
 
 def suppressed(*entries, recipient: Address = ANN, sender: str = "shop.example", tags: tuple[str, ...] = ()) -> bool:
-    live = holding(*entries)
+    live = rules_with(*entries)
     return find_suppression(live, recipient, sender_domain=sender, tags=tags) is not None
 
 
@@ -54,7 +54,7 @@ def test_suppression_matches_by_pattern_sender_and_tag(pattern, fields, expected
 
 
 def test_match_includes_reason_and_expiry():
-    live = holding(suppression("example.com", reason="asked to", for_s=60))
+    live = rules_with(suppression("example.com", reason="asked to", for_s=60))
     found = find_suppression(live, ANN, sender_domain="", tags=())
     assert (found.pattern, found.reason, found.expires_at) == ("example.com", "asked to", START + timedelta(seconds=60))
 
@@ -62,7 +62,7 @@ def test_match_includes_reason_and_expiry():
 @pytest.mark.parametrize("pattern", ["ann@example.com", "a*@example.com"])
 def test_suppressions_can_be_added_replaced_removed_and_expire(pattern):
     clock = Clock()
-    live = holding(clock=clock)
+    live = rules_with(clock=clock)
     table = live.tables["suppressions"]
 
     def reason() -> str | None:
@@ -85,7 +85,7 @@ def test_suppressions_can_be_added_replaced_removed_and_expire(pattern):
 
 def test_reasons_beyond_limit_are_dropped_but_suppression_applies(monkeypatch):
     monkeypatch.setattr(suppressions, "MAX_REASONS", 2)
-    live = holding(*(suppression(f"{n}@example.com", reason=str(n)) for n in range(4)))
+    live = rules_with(*(suppression(f"{n}@example.com", reason=str(n)) for n in range(4)))
     reasons = [
         find_suppression(live, Address(str(n), "example.com"), sender_domain="", tags=()).reason for n in range(4)
     ]

@@ -68,9 +68,9 @@ def test_response_pattern_also_requires_state_tag_and_scope():
         action="retry", delay_s=600, **about(),
     )  # fmt: skip
     good = {"code": 550, "status": None, "text": "blocked", "state": "rcptto", "tags": ("spring",)}
-    there = place(pools=("bulk",))
+    bulk_path = place(pools=("bulk",))
     live = rule_set(pattern)
-    assert find_response_pattern(live, there, **good) == pattern
+    assert find_response_pattern(live, bulk_path, **good) == pattern
     assert find_response_pattern(live, place(), **good) is None
     for other in ({"state": "data"}, {"tags": ()}, {"text": "fine"}):
-        assert find_response_pattern(live, there, **(good | other)) is None
+        assert find_response_pattern(live, bulk_path, **(good | other)) is None

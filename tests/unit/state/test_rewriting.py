@@ -15,8 +15,8 @@ def rule(position: int = 1, **fields: object):
 
 
 def recipients(*rules, recipient: str, envelope: str = "a@sender.example", tags: tuple[str, ...] = ()):
-    done = rewrite(rule_set(*rules), envelope, recipient, tags=tags)
-    return None if done is None else done.recipient
+    result = rewrite(rule_set(*rules), envelope, recipient, tags=tags)
+    return None if result is None else result.recipient
 
 
 def test_rewrite_returns_none_if_no_rule_matches():
@@ -53,11 +53,11 @@ def test_envelope_sender_can_be_matched_and_rewritten():
 
 
 def test_rules_apply_in_order_and_at_most_once():
-    there = rule(1, recipient="*@a.example", new_recipient=r"\1@b.example")
-    back = rule(2, recipient="*@b.example", new_recipient=r"\1@a.example")
+    a_to_b = rule(1, recipient="*@a.example", new_recipient=r"\1@b.example")
+    b_to_a = rule(2, recipient="*@b.example", new_recipient=r"\1@a.example")
     longer = rule(3, recipient="*@a.example", new_recipient=r"x\1@a.example")
-    done = rewrite(rule_set(longer, back, there), "", "ann@a.example", tags=())
-    assert (done.recipient, done.rules) == ("xann@a.example", (there.id, back.id, longer.id))
+    result = rewrite(rule_set(longer, b_to_a, a_to_b), "", "ann@a.example", tags=())
+    assert (result.recipient, result.rules) == ("xann@a.example", (a_to_b.id, b_to_a.id, longer.id))
 
 
 def test_last_flag_stops_further_rules():
@@ -72,8 +72,8 @@ def test_rules_match_and_change_tags_and_properties():
         rule(2, recipient="*@example.com", tag="summer", properties={"ips": ["192.0.2.1"], "pool": None}),
         rule(3, recipient="*@example.com", tag="spring", properties={"pool": "never"}),
     )
-    done = rewrite(live, "", "ann@example.com", tags=("a", "spring"))
-    assert (done.tags, done.properties) == (("a", "summer"), {"ips": ["192.0.2.1"], "pool": None})
+    result = rewrite(live, "", "ann@example.com", tags=("a", "spring"))
+    assert (result.tags, result.properties) == (("a", "summer"), {"ips": ["192.0.2.1"], "pool": None})
     assert rewrite(live, "", "ann@example.com", tags=("a",)) is None
 
 
@@ -82,8 +82,8 @@ def test_address_length_and_number_of_applied_rules_are_limited():
     assert recipients(longer, recipient="x" * MAX_ADDRESS_LENGTH + "@a.example") is None
     assert recipients(longer, recipient="x" * 200 + "@a.example") is None
     many = [rule(number, recipient=f"*{'*' * number}@a.example", add_tags=[str(number)]) for number in range(60)]
-    done = rewrite(rule_set(*many), "", "ann@a.example", tags=())
-    assert len(done.rules) == MAX_APPLIED_RULES
+    result = rewrite(rule_set(*many), "", "ann@a.example", tags=())
+    assert len(result.rules) == MAX_APPLIED_RULES
 
 
 def test_expired_rule_does_not_apply():

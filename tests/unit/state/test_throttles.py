@@ -94,16 +94,16 @@ def test_rule_tester_explains_which_throttle_wins():
     values = {"domain": "example.com", "site": place().site}
     test = RULE_TYPES["throttles"].test
 
-    def told(*throttles: Throttle) -> list[tuple[str, bool, str]]:
+    def describe_limits(*throttles: Throttle) -> list[tuple[str, bool, str]]:
         rows = test.run(rule_set(*throttles), values | {"why": True})
         return [(row["throttle"], row["counts"], row["because"]) for row in rows]
 
-    assert told(wide, narrow) == [
+    assert describe_limits(wide, narrow) == [
         (narrow.id, True, "the most specific"),
         (wide.id, False, f"{narrow.id} is more specific"),
         (wide.id, True, "the only one"),
     ]
-    assert told(narrow, flood) == [
+    assert describe_limits(narrow, flood) == [
         (flood.id, True, "automatic backoff with a lower limit"),
         (narrow.id, False, f"{flood.id} is lower"),
     ]

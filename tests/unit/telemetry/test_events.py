@@ -20,7 +20,7 @@ pytestmark = pytest.mark.compiled
 AT = datetime(2026, 11, 21, 9, 30, tzinfo=UTC)
 
 
-class Kept:
+class RecordingSink:
     """A sink that keeps records."""
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class Kept:
 
 @pytest.fixture
 def sink():
-    return Kept()
+    return RecordingSink()
 
 
 @pytest.fixture

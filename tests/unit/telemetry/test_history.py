@@ -20,7 +20,7 @@ LIMITS = HistoryLimits(100 * MB, timedelta(days=30), timedelta(hours=12))
 TRANSCRIPT = EventDetail({"traceparent": "00-aa-bb-00"}, transcript=[(0.0, RECEIVED, b"250 ok\r\n")])
 
 
-class Quiet:
+class NullSink:
     """A log sink that discards records."""
 
     def write(self, level, record):
@@ -34,7 +34,7 @@ class Harness:
         self.directory = directory / "history"
         self.now = NOW
         self.history = HistoryWriter(self.directory, "deliver-1", limits, lambda: self.now)
-        self.events = EventLog(Quiet(), node="relay1", clock=lambda: self.now, level="error")
+        self.events = EventLog(NullSink(), node="relay1", clock=lambda: self.now, level="error")
         self.events.history = self.history.pending
 
     def write(self, event, detail=None, **fields):

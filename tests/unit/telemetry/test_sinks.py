@@ -62,15 +62,15 @@ def test_rotated_file_is_reopened_within_a_second(tmp_path, rotate):
 
 
 def test_rotation_is_checked_at_most_once_per_second(tmp_path, monkeypatch):
-    looks = []
+    stat_calls = []
     clock = Clock()
     sink = FileSink(str(tmp_path / "mtaq.log"), format_json_line, clock)
     real = os.stat
-    monkeypatch.setattr(os, "stat", lambda path: looks.append(path) or real(path))
+    monkeypatch.setattr(os, "stat", lambda path: stat_calls.append(path) or real(path))
     for tenth in range(30):
         clock.now = tenth / 10
         sink.write(INFO, {"n": 1})
-    assert len(looks) == 2
+    assert len(stat_calls) == 2
 
 
 def test_old_file_is_kept_if_new_one_cannot_be_created(tmp_path):

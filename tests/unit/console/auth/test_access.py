@@ -36,11 +36,11 @@ from tests.unit.receive.fakes import event_log
 LOGINS = "hardcoded://ann:a-secret,bob:b-secret,carol:c-secret,dave:d-secret"
 ROLES = "ann=admin, bob=operate, carol=view@example.com+example.org, eve=admin"
 
-Open = Callable[..., TestClient]
+ConsoleFactory = Callable[..., TestClient]
 
 
 @pytest.fixture
-def console(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Open:
+def console(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConsoleFactory:
     """Return a factory for clients of a console with the given settings."""
     monkeypatch.setattr("mtaq.console.auth.login.FAILURE_DELAY_S", 0.0)
     assert FAILURE_DELAY_S > 0
@@ -63,7 +63,7 @@ def log_in(client: TestClient, user: str, password: str = "", then: str = "/") -
     return client.post("/login", data={"user": user, "password": password or f"{user[0]}-secret", "then": then})
 
 
-def test_without_auth_only_localhost_host_header_is_accepted(console: Open) -> None:
+def test_without_auth_only_localhost_host_header_is_accepted(console: ConsoleFactory) -> None:
     """This prevents DNS rebinding."""
     assert console().get("/api/v1/settings").status_code == 200
     assert console("127.0.0.1:8485").get("/api/v1/settings").status_code == 200
@@ -76,14 +76,14 @@ def test_without_auth_only_localhost_host_header_is_accepted(console: Open) -> N
     "headers",
     [{"Origin": "http://evil.example"}, {"Sec-Fetch-Site": "cross-site"}, {"Origin": "null"}],
 )
-def test_cross_site_post_is_rejected(console: Open, headers: dict[str, str]) -> None:
+def test_cross_site_post_is_rejected(console: ConsoleFactory, headers: dict[str, str]) -> None:
     client = console()
     answer = client.post("/api/v1/pauses", json={"all": True}, headers=headers)
     assert answer.status_code == 403
     assert client.get("/api/v1/pauses").json()["rows"] == []
 
 
-def test_every_response_has_security_headers(console: Open) -> None:
+def test_every_response_has_security_headers(console: ConsoleFactory) -> None:
     client = console(www_auth=LOGINS)
     for path in ("/login", "/api/v1/settings", "/static/console.css", "/nowhere"):
         headers = client.get(path).headers
@@ -92,7 +92,7 @@ def test_every_response_has_security_headers(console: Open) -> None:
         assert headers["x-content-type-options"] == "nosniff"
 
 
-def test_login_is_required_and_role_limits_access(console: Open) -> None:
+def test_login_is_required_and_role_limits_access(console: ConsoleFactory) -> None:
     client = console("console.example.com", www_auth=LOGINS, www_roles=ROLES)
     assert client.get("/api/v1/settings").status_code == 401
     turned_away = client.get("/sites?cursor=a")
@@ -113,7 +113,7 @@ def test_login_is_required_and_role_limits_access(console: Open) -> None:
     assert client.get("/api/v1/frame").status_code == 401
 
 
-def test_user_without_role_cannot_log_in(console: Open) -> None:
+def test_user_without_role_cannot_log_in(console: ConsoleFactory) -> None:
     client = console(www_auth=LOGINS, www_roles=ROLES)
     answer = log_in(client, "dave")
     assert answer.status_code == 403
@@ -122,20 +122,20 @@ def test_user_without_role_cannot_log_in(console: Open) -> None:
 
 
 @pytest.mark.parametrize("then", ["//evil.example", "https://evil.example", "/\\evil.example", "javascript:alert(1)"])
-def test_login_does_not_redirect_to_other_sites(console: Open, then: str) -> None:
+def test_login_does_not_redirect_to_other_sites(console: ConsoleFactory, then: str) -> None:
     client = console(www_auth=LOGINS, www_roles=ROLES)
     assert log_in(client, "ann", then=then).headers["location"] == "/"
     assert "evil" not in client.get("/login", params={"then": then}).text
 
 
-def test_repeated_failed_logins_cause_lockout(console: Open) -> None:
+def test_repeated_failed_logins_cause_lockout(console: ConsoleFactory) -> None:
     client = console(www_auth=LOGINS, www_roles=ROLES)
     for _ in range(MAX_FAILURES):
         assert log_in(client, "ann", "wrong").status_code == 401
     assert log_in(client, "ann").status_code == 429
 
 
-def test_domain_restricted_user_cannot_see_global_data(console: Open) -> None:
+def test_domain_restricted_user_cannot_see_global_data(console: ConsoleFactory) -> None:
     client = console(www_auth=LOGINS, www_roles=ROLES)
     log_in(client, "carol")
     assert client.get("/").headers["location"] == "/messages"
@@ -146,7 +146,7 @@ def test_domain_restricted_user_cannot_see_global_data(console: Open) -> None:
     assert client.get("/metrics").status_code == 403
 
 
-def test_menu_of_restricted_user_has_only_permitted_pages(console: Open) -> None:
+def test_menu_of_restricted_user_has_only_permitted_pages(console: ConsoleFactory) -> None:
     client = console(www_auth=LOGINS, www_roles=ROLES)
     log_in(client, "carol")
     page = client.get("/messages").text
@@ -157,7 +157,7 @@ def test_menu_of_restricted_user_has_only_permitted_pages(console: Open) -> None
     assert 'data-live=""' in page
 
 
-def test_api_token_is_limited_by_scopes_and_expiry(console: Open, tmp_path: Path) -> None:
+def test_api_token_is_limited_by_scopes_and_expiry(console: ConsoleFactory, tmp_path: Path) -> None:
     client = console("relay.example.com", www_auth=LOGINS, www_roles=ROLES)
     texts = {"reader": ("view",), "sender": ("inject",), "script": ("operate",), "gone": ("admin",)}
     tokens = {name: new_token() for name in texts}
@@ -203,7 +203,7 @@ def test_unlisted_write_routes_require_operate_scope() -> None:
     assert get_required_scope("DELETE", "/api/v1/tokens/x") == "admin"
 
 
-def test_only_token_hash_is_stored(tmp_path: Path, console: Open) -> None:
+def test_only_token_hash_is_stored(tmp_path: Path, console: ConsoleFactory) -> None:
     client = console()
     token = client.post("/api/v1/tokens", json={"name": "ci", "scopes": ["view"]}).json()["token"]
     assert token.startswith("mtaq_")
@@ -227,7 +227,7 @@ def test_invalid_www_roles_is_a_config_error(roles: str) -> None:
 BROWSER = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
 
 
-def test_browsers_get_html_errors_and_api_clients_get_json(console: Open) -> None:
+def test_browsers_get_html_errors_and_api_clients_get_json(console: ConsoleFactory) -> None:
     client = console()
     for path in ("/nowhere", "/?span=week"):
         answer = client.get(path, headers=BROWSER | {"Referer": "http://localhost/sites?cursor=a"})
@@ -240,7 +240,7 @@ def test_browsers_get_html_errors_and_api_clients_get_json(console: Open) -> Non
     assert "there" not in elsewhere.text.partition("<main>")[2].replace("There is", "")
 
 
-def test_form_post_after_session_expiry_links_to_login_and_back(console: Open) -> None:
+def test_form_post_after_session_expiry_links_to_login_and_back(console: ConsoleFactory) -> None:
     client = console("console.example.com", www_auth=LOGINS, www_roles=ROLES)
     came_from = {"Referer": "http://console.example.com/pauses?new=1"}
     answer = client.post("/pauses?new=1", data={"do": "save"}, headers=BROWSER | came_from)
@@ -248,7 +248,7 @@ def test_form_post_after_session_expiry_links_to_login_and_back(console: Open) -
     assert 'href="/login?then=/pauses%3Fnew%3D1"' in answer.text
 
 
-def test_head_requests_work_with_same_permissions_as_get(console: Open) -> None:
+def test_head_requests_work_with_same_permissions_as_get(console: ConsoleFactory) -> None:
     client = console()
     for path in ("/", "/live", "/messages", "/api/v1/settings", "/static/console.css"):
         answer = client.head(path)
@@ -262,7 +262,7 @@ def session_status(client: TestClient, cookie: str) -> int:
     return client.get("/api/v1/frame", headers={"Cookie": f'prefs={{"a":1}}; {SESSION_COOKIE}={cookie}'}).status_code
 
 
-def test_logout_revokes_only_that_session_even_after_restart(console: Open) -> None:
+def test_logout_revokes_only_that_session_even_after_restart(console: ConsoleFactory) -> None:
     client = console(www_auth=LOGINS)
     other, cookie = (log_in(client, "ann").cookies[SESSION_COOKIE] for _ in range(2))
     client.post("/logout")
@@ -271,7 +271,7 @@ def test_logout_revokes_only_that_session_even_after_restart(console: Open) -> N
 
 
 @pytest.mark.parametrize(("users", "status"), [("ann:a-secret", 200), ("ann:changed", 401), ("bob:b-secret", 401)])
-def test_session_is_invalidated_when_its_credentials_change(console: Open, users: str, status: int) -> None:
+def test_session_is_invalidated_when_its_credentials_change(console: ConsoleFactory, users: str, status: int) -> None:
     cookie = log_in(console(www_auth=LOGINS), "ann").cookies[SESSION_COOKIE]
     assert session_status(console(www_auth=f"hardcoded://{users}"), cookie) == status
 
@@ -290,7 +290,7 @@ def test_removal_from_a_users_file_needs_no_restart(tmp_path: Path) -> None:
     ("path", "size_bytes"),
     [("/login", 20_000), ("/pauses", 1_100_000), ("/api/v1/pauses", 1_100_000), ("/api/v1/inject", 3_000_000)],
 )
-def test_large_bodies_are_rejected(console: Open, path: str, size_bytes: int) -> None:
+def test_large_bodies_are_rejected(console: ConsoleFactory, path: str, size_bytes: int) -> None:
     """With a Content-Length, and chunked."""
     client, body = console(smtp_maxsize="2000000"), b"a" * size_bytes
     headers = {"Content-Type": "application/json" if "api" in path else "application/x-www-form-urlencoded"}
@@ -309,7 +309,7 @@ def test_every_outbox_property_is_classified_as_allowed_or_privileged_for_send_s
     }  # fmt: skip
 
 
-def test_smarthost_passwords_are_masked_and_survive_editing(console: Open) -> None:
+def test_smarthost_passwords_are_masked_and_survive_editing(console: ConsoleFactory) -> None:
     """The stored password is never reused for another host."""
     client = console()
     smarthost = {"hostname": "relay.example.com", "username": "shop", "password": "hunter2"}
@@ -337,7 +337,7 @@ def test_smarthost_passwords_are_masked_and_survive_editing(console: Open) -> No
 
 
 @pytest.mark.parametrize("path", ["/api/v1/tokens", "/api/v1/tokens%0A", "/tokens%0A", "/signing/keys%0A"])
-def test_operators_cannot_create_secrets(console: Open, path: str) -> None:
+def test_operators_cannot_create_secrets(console: ConsoleFactory, path: str) -> None:
     """The router and the permission check must agree on the path."""
     client = console(www_auth=LOGINS, www_roles=ROLES)
     log_in(client, "bob")
@@ -352,12 +352,12 @@ def test_rule_pages_need_the_same_role_as_the_api() -> None:
             assert get_required_scope("POST", f"/{path}") == api_scope, name
 
 
-def test_metrics_without_credentials_are_401(console: Open) -> None:
+def test_metrics_without_credentials_are_401(console: ConsoleFactory) -> None:
     """Prometheus would follow a redirect and fail to parse the login page."""
     assert console(www_auth=LOGINS).get("/metrics").status_code == 401
 
 
-def test_new_token_works_at_once(console: Open) -> None:
+def test_new_token_works_at_once(console: ConsoleFactory) -> None:
     client = console()
     for name in ("first", "second"):
         token = client.post("/api/v1/tokens", json={"name": name, "scopes": ["view"]}).json()["token"]
@@ -365,7 +365,9 @@ def test_new_token_works_at_once(console: Open) -> None:
     assert client.get("/api/v1/settings", headers={"Authorization": f"Bearer {new_token()}"}).status_code == 401
 
 
-async def test_concurrent_unknown_tokens_share_database_queries(console: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_unknown_tokens_share_database_queries(
+    console: ConsoleFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     console()
     queries = []
 
@@ -377,11 +379,11 @@ async def test_concurrent_unknown_tokens_share_database_queries(console: Open, m
     assert 1 <= len(queries) <= 2
 
 
-def test_routes_page_names_the_smarthost(console: Open) -> None:
+def test_routes_page_names_the_smarthost(console: ConsoleFactory) -> None:
     assert "smtp.provider.example:2587" in console(smarthost="smtp.provider.example:2587").get("/routes").text
 
 
-def test_live_tail_starts_with_recent_events_that_the_user_may_see(console: Open) -> None:
+def test_live_tail_starts_with_recent_events_that_the_user_may_see(console: ConsoleFactory) -> None:
     client = console("relay.example.com", www_auth=LOGINS, www_roles=ROLES)
     recipients = ["x'><b>@example.com", "bob@other.example", "skipped@example.com"]
     records = [{"reverse_path": "a@other.example", "forward_path": recipient} for recipient in recipients]

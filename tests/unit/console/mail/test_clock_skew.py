@@ -56,7 +56,7 @@ def index_anew(index, batches, query=""):
     return find_messages(index, query, outcome="all", cursor=None, domains=None, now=START + timedelta(hours=3)).rows
 
 
-LIVES = {
+HISTORIES = {
     "received": ([ACCEPTED, attempt("deferred", 1), attempt("delivered", 2)], "delivered", "delivered"),
     "held first": ([INJECTED, PARKED, attempt("failed", 1)], "failed", "failed"),
     "still held": ([INJECTED, PARKED], "held", "waiting"),
@@ -66,7 +66,7 @@ LIVES = {
 }
 
 
-@pytest.mark.parametrize(("steps", "status", "outcome"), LIVES.values(), ids=LIVES)
+@pytest.mark.parametrize(("steps", "status", "outcome"), HISTORIES.values(), ids=HISTORIES)
 def test_index_trace_and_cancel_agree_on_the_status(index, steps, status, outcome):
     attempts = max(step.get("attempt", 0) for step in steps)
     for clocks in CLOCKS:

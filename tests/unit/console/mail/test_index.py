@@ -197,16 +197,16 @@ def test_invalid_cursor_is_rejected(index: MailIndex, cursor: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("typed", "meant"),
+    ("typed", "suggestion"),
     [
         ("too:ann@example.com", "to:ann@example.com"),
         ("subjct:invoice code:450", "subject:invoice code:450"),
         ("sender:billing@shop.example", "billing@shop.example"),
     ],
 )
-def test_misspelled_filter_gets_a_suggestion(index: MailIndex, typed: str, meant: str) -> None:
+def test_misspelled_filter_gets_a_suggestion(index: MailIndex, typed: str, suggestion: str) -> None:
     index.add([ACCEPTED, DEFERRED])
-    assert meant in find(index, typed).hints
+    assert suggestion in find(index, typed).hints
 
 
 def test_index_is_pruned_by_age_and_size(index: MailIndex) -> None:

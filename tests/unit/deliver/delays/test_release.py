@@ -19,7 +19,7 @@ from mtaq.state.scopes import DeliveryPath, Scope
 from mtaq.telemetry.events import EventLog
 from tests.support.counters import new_counters
 from tests.support.delivery import START, Clock, Lines, live_rules, options, set_rules
-from tests.unit.deliver.delays.test_requeue import Waits
+from tests.unit.deliver.delays.test_requeue import DelayedMessage
 
 pytestmark = pytest.mark.compiled
 
@@ -47,19 +47,19 @@ class Harness:
         self.control = live_rules(self.clock)
         self.meters = new_counters(lambda: 0.0)
         events = EventLog(Lines(), node="test", clock=self.clock)
-        orders = DeliveryRules(self.control, events=events, rng=random.Random(1), on_flood=lambda: None)
+        delivery_rules = DeliveryRules(self.control, events=events, rng=random.Random(1), on_flood=lambda: None)
         self.freed = ReleasePolicy(
-            options(), rules=self.control, delivery_rules=orders, counters=self.meters, clock=self.clock
+            options(), rules=self.control, delivery_rules=delivery_rules, counters=self.meters, clock=self.clock
         )
 
     def set(self, kind: str, *entries: Any) -> bool:
         set_rules(self.control, kind, *entries)
         return self.freed.poll_changes()
 
-    def comes(self, reason: str, **headers: str) -> bool:
+    def is_released(self, reason: str, **headers: str) -> bool:
         message = {"recipient": "bob@example.com", "envelope": "a@example.org", "mime": "x"}
-        waits = Waits(message, {"parked-reason": reason, "parked-site": "mx.example.net", **headers})
-        return self.freed.select(waits) is not None
+        delayed = DelayedMessage(message, {"parked-reason": reason, "parked-site": "mx.example.net", **headers})
+        return self.freed.select(delayed) is not None
 
     def line(self) -> str:
         limits = compute_limits(self.control, DeliveryPath("example.com", "mx.example.net"))
@@ -75,23 +75,23 @@ def test_shortening_or_removing_a_pause_releases_mail(harness: Harness) -> None:
     late, later = (START + timedelta(hours=hours) for hours in (1, 2))
     assert not harness.set("pauses", pause(expires_at=late))
     assert not harness.set("pauses", pause(expires_at=later))
-    assert not harness.comes("pause")
+    assert not harness.is_released("pause")
     assert harness.set("pauses", pause(expires_at=late))
     assert harness.set("pauses")
-    assert harness.comes("pause")
+    assert harness.is_released("pause")
     assert not harness.set("pauses")
 
 
 def test_raising_or_removing_a_limit_releases_mail(harness: Harness) -> None:
     harness.set("throttles", throttle(10))
     line = harness.line()
-    assert not harness.comes("throttle", **{"parked-line": line})
+    assert not harness.is_released("throttle", **{"parked-line": line})
     assert not harness.set("throttles", throttle(5))
     assert harness.set("throttles", throttle(50))
-    assert harness.comes("throttle", **{"parked-line": line})
-    assert not harness.comes("throttle", **{"parked-line": harness.line()})
+    assert harness.is_released("throttle", **{"parked-line": line})
+    assert not harness.is_released("throttle", **{"parked-line": harness.line()})
     assert harness.set("throttles")
-    assert harness.comes("throttle", **{"parked-line": line})
+    assert harness.is_released("throttle", **{"parked-line": line})
 
 
 def test_expiry_of_a_limit_releases_mail(harness: Harness) -> None:
@@ -101,7 +101,7 @@ def test_expiry_of_a_limit_releases_mail(harness: Harness) -> None:
     assert harness.freed.next_expiry() == end
     harness.clock.forward(3601)
     assert harness.freed.poll_changes()
-    assert harness.comes("throttle", **{"parked-line": line})
+    assert harness.is_released("throttle", **{"parked-line": line})
     assert harness.freed.next_expiry() is None
 
 
@@ -112,12 +112,12 @@ def test_adding_automatic_limit_releases_nothing(harness: Harness) -> None:
 
 @pytest.mark.parametrize("reason", ["full", "retry", "nonsense"])
 def test_mail_parked_for_other_reasons_is_not_released(harness: Harness, reason: str) -> None:
-    assert not harness.comes(reason)
+    assert not harness.is_released(reason)
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b'{"recipient": 5}', b'{"recipient": "nobody", "mime": ""}'])
 def test_malformed_message_is_not_released(harness: Harness, body: bytes) -> None:
-    assert harness.freed.select(Waits(body, {"parked-reason": "pause"})) is None
+    assert harness.freed.select(DelayedMessage(body, {"parked-reason": "pause"})) is None
 
 
 def test_mail_on_a_paused_route_stays_parked(harness: Harness) -> None:
@@ -133,6 +133,6 @@ def test_mail_on_a_paused_route_stays_parked(harness: Harness) -> None:
     postponed = rules.check_pause(DeliveryPath("example.com", "mx.example.net", route="ses"), "", message, START)
     assert postponed is not None
     headers = {name: str(value) for name, value in build_parking_headers(postponed, START, START, None).items()}
-    assert not harness.comes("pause", **headers)
+    assert not harness.is_released("pause", **headers)
     harness.set("pauses")
-    assert harness.comes("pause", **headers)
+    assert harness.is_released("pause", **headers)

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.compiled
 
 
 @dataclass
-class Waits:
+class DelayedMessage:
     """A message in the delay queues."""
 
     message: dict[str, Any] | bytes
@@ -41,12 +41,12 @@ class Waits:
         return self.message if isinstance(self.message, bytes) else json.dumps(self.message).encode()
 
 
-def parked(reason: str, **message: Any) -> Waits:
+def parked(reason: str, **message: Any) -> DelayedMessage:
     headers: dict[str, str | int | bool] = {
         "parked-reason": reason, "parked-site": "mx1.example.net,mx2.example.net:26", "parked-source": "127.0.0.2",
         "traceparent": "00-a-b-01",
     }  # fmt: skip
-    return Waits({"recipient": "bob@Example.COM", "message-id": "m.1", **message}, headers)
+    return DelayedMessage({"recipient": "bob@Example.COM", "message-id": "m.1", **message}, headers)
 
 
 @pytest.mark.parametrize(
@@ -55,16 +55,16 @@ def parked(reason: str, **message: Any) -> Waits:
         (parked("pause"), "pause"),
         (parked("throttle"), "throttle"),
         (parked("of its own"), "other"),
-        (Waits({"results": [{}], "nextattempt": {"time": "2036-01-01 00:00:00"}}), "retry"),
-        (Waits({"results": [], "nextattempt": {"time": "2036-01-01 00:00:00"}}), "scheduled"),
-        (Waits({"recipient": "a@b.example"}), "other"),
-        (Waits(b"\xff not json"), "other"),
-        (Waits(b"[1]"), "other"),
-        (Waits({"recipient": "a@b.example"}, delay_s=900), "scheduled"),
-        (Waits({"recipient": "a@b.example"}, {"parked-reason": "other"}, delay_s=60), "other"),
+        (DelayedMessage({"results": [{}], "nextattempt": {"time": "2036-01-01 00:00:00"}}), "retry"),
+        (DelayedMessage({"results": [], "nextattempt": {"time": "2036-01-01 00:00:00"}}), "scheduled"),
+        (DelayedMessage({"recipient": "a@b.example"}), "other"),
+        (DelayedMessage(b"\xff not json"), "other"),
+        (DelayedMessage(b"[1]"), "other"),
+        (DelayedMessage({"recipient": "a@b.example"}, delay_s=900), "scheduled"),
+        (DelayedMessage({"recipient": "a@b.example"}, {"parked-reason": "other"}, delay_s=60), "other"),
     ],
 )
-def test_delay_cause_comes_from_headers_or_body(waits: Waits, cause: DelayReason) -> None:
+def test_delay_cause_comes_from_headers_or_body(waits: DelayedMessage, cause: DelayReason) -> None:
     assert QueuedMail(waits).cause == cause
 
 
@@ -104,7 +104,7 @@ def test_filter_selects_message_only_if_all_conditions_match(conditions: dict[st
 
 def test_scheduled_mail_is_not_flushed_by_default() -> None:
     assert "scheduled" not in DEFAULT_DELAY_REASONS
-    waits = Waits({"recipient": "a@b.example", "nextattempt": {"time": "2036-01-01 00:00:00"}})
+    waits = DelayedMessage({"recipient": "a@b.example", "nextattempt": {"time": "2036-01-01 00:00:00"}})
     assert RequeueFilter().select(waits) is None
     assert RequeueFilter(causes=frozenset({"scheduled"})).select(waits) is not None
 

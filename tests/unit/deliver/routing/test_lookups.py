@@ -21,7 +21,7 @@ def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lookups, "SLOW_LOOKUP_S", 0.01)
 
 
-class Servers:
+class GatedLookups:
     """DNS lookups that complete when the test allows it."""
 
     def __init__(self) -> None:
@@ -38,7 +38,7 @@ class Servers:
 
 
 async def outcomes(
-    look_ups: SlowLookupLimiter, domains: list[str], servers: Servers
+    look_ups: SlowLookupLimiter, domains: list[str], servers: GatedLookups
 ) -> tuple[list[asyncio.Task[str]], Counter[str]]:
     """Start a lookup for each domain, and return the tasks and the count of postponed ones per domain."""
     tasks = [asyncio.create_task(look_ups.run(domain, servers.slow), name=domain) for domain in domains]
@@ -47,7 +47,7 @@ async def outcomes(
 
 
 async def test_excess_messages_for_slow_domain_are_postponed() -> None:
-    servers = Servers()
+    servers = GatedLookups()
     tasks, postponed = await outcomes(
         SlowLookupLimiter(prefetch=1000, rng=random.Random(1)), ["slow.test"] * 100, servers
     )
@@ -58,7 +58,7 @@ async def test_excess_messages_for_slow_domain_are_postponed() -> None:
 
 
 async def test_slow_domains_together_hold_at_most_a_quarter_of_prefetch() -> None:
-    servers = Servers()
+    servers = GatedLookups()
     names = [f"{number}.test" for number in range(50) for _ in range(10)]
     tasks, postponed = await outcomes(SlowLookupLimiter(prefetch=400, rng=random.Random(1)), names, servers)
     assert len(tasks) - postponed.total() == 100
@@ -67,7 +67,7 @@ async def test_slow_domains_together_hold_at_most_a_quarter_of_prefetch() -> Non
 
 
 async def test_slow_domain_does_not_block_others_and_recovers() -> None:
-    servers = Servers()
+    servers = GatedLookups()
     look_ups = SlowLookupLimiter(prefetch=40, rng=random.Random(1))
     tasks, _ = await outcomes(look_ups, ["slow.test"] * 50, servers)
     assert await look_ups.run("quick.test", servers.quick) == "found"

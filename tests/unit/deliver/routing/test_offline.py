@@ -18,10 +18,10 @@ class Harness:
 
     def __init__(self) -> None:
         self.now = 1000.0
-        self.told: list[tuple[str | None, str, str]] = []
+        self.reports: list[tuple[str | None, str, str]] = []
         self.addresses = OfflineAddresses(
             now=lambda: self.now,
-            on_offline=lambda source, target, reason: self.told.append((source, target.host, reason)),
+            on_offline=lambda source, target, reason: self.reports.append((source, target.host, reason)),
         )
 
     def fail(self, times: int, *, apart_s: float = MIN_FAILURE_SPAN_S, source: str | None = None) -> None:
@@ -41,12 +41,12 @@ def harness() -> Harness:
 def test_address_goes_offline_after_consecutive_failures_and_is_retried_later(harness):
     harness.fail(FAILURE_THRESHOLD)
     assert harness.online() == [SECOND]
-    assert harness.told == [(None, "mx1", "refused")]
+    assert harness.reports == [(None, "mx1", "refused")]
     harness.now += OFFLINE_S
     assert harness.online() == [FIRST, SECOND]
     harness.fail(1)
     assert harness.online() == [SECOND]
-    assert len(harness.told) == 2
+    assert len(harness.reports) == 2
 
 
 def test_burst_of_failures_does_not_take_address_offline(harness):

@@ -74,15 +74,15 @@ def take_rerouted(harness: DeliveryHarness) -> tuple[int, QueueMessage] | None:
     return None
 
 
-async def follow(worlds: list[DeliveryHarness], message: dict[str, Any], **properties: Any) -> list[int]:
+async def follow(harnesses: list[DeliveryHarness], message: dict[str, Any], **properties: Any) -> list[int]:
     """Deliver *message* on host 1 and wherever it is rerouted to; return the hosts in order."""
     path = [1]
-    assert await worlds[0].deliver(message, **properties) == "ack"
-    while (hop := take_rerouted(worlds[path[-1] - 1])) is not None:
+    assert await harnesses[0].deliver(message, **properties) == "ack"
+    while (hop := take_rerouted(harnesses[path[-1] - 1])) is not None:
         number, copy = hop
         path.append(number)
         assert len(path) < 10, "a loop"
-        assert await worlds[number - 1].deliver(copy.body, publish_id=copy.publish_id, headers=copy.headers) == "ack"
+        assert await harnesses[number - 1].deliver(copy.body, publish_id=copy.publish_id, headers=copy.headers) == "ack"
     return path
 
 
@@ -117,42 +117,42 @@ async def test_rerouted_copy_is_confirmed_before_ack_and_keeps_identity_and_stat
 @pytest.mark.parametrize("publish_id", ["original", ""])
 async def test_host_that_owns_source_ip_makes_first_attempt_and_records_message(publish_id: str) -> None:
     mx, owners = FakeMx(), {B: {2}}
-    async with hosts(mx, View(1, owners), View(2, owners)) as worlds:
-        assert await follow(worlds, mapped(B), publish_id=publish_id) == [1, 2]
+    async with hosts(mx, View(1, owners), View(2, owners)) as harnesses:
+        assert await follow(harnesses, mapped(B), publish_id=publish_id) == [1, 2]
     assert [mail.client_ip for mail in mx.mail] == [B]
-    assert worlds[1].result("success")["attempt"] == 1
-    assert "ada@example.org" in repr([entry[-1] for entry in worlds[1].kept])
+    assert harnesses[1].result("success")["attempt"] == 1
+    assert "ada@example.org" in repr([entry[-1] for entry in harnesses[1].kept])
 
 
 async def test_source_ip_present_on_several_hosts_is_used_without_rerouting() -> None:
     mx = FakeMx()
-    async with hosts(mx, View(1, {A: {1, 2}})) as worlds:
-        assert await follow(worlds, mapped(A)) == [1]
+    async with hosts(mx, View(1, {A: {1, 2}})) as harnesses:
+        assert await follow(harnesses, mapped(A)) == [1]
     assert [mail.client_ip for mail in mx.mail] == [A]
 
 
 async def test_message_lifetime_starts_before_rerouting() -> None:
     mx, owners = FakeMx(), {B: {2}}
-    async with hosts(mx, View(1, owners), View(2, owners), max_delivertime=60) as worlds:
-        worlds[1].clock.forward(61)
-        await follow(worlds, outbox_json(ips=[B]))
-    assert (worlds[1].result("failure")["status"], mx.mail) == ("5.4.7", [])
+    async with hosts(mx, View(1, owners), View(2, owners), max_delivertime=60) as harnesses:
+        harnesses[1].clock.forward(61)
+        await follow(harnesses, outbox_json(ips=[B]))
+    assert (harnesses[1].result("failure")["status"], mx.mail) == ("5.4.7", [])
 
 
 async def test_each_ip_is_tried_once_when_the_site_rejects_them_all() -> None:
     mx = FakeMx(Script(replies={"banner": b"554 5.7.1 Your IP is listed by zen.spamhaus.org\r\n"}))
     owners = {A: {1}, B: {2}, C: {3}}
-    async with hosts(mx, *(View(number, owners) for number in (1, 2, 3))) as worlds:
-        path = await follow(worlds, outbox_json(ips=[A, B, C]))
+    async with hosts(mx, *(View(number, owners) for number in (1, 2, 3))) as harnesses:
+        path = await follow(harnesses, outbox_json(ips=[A, B, C]))
     assert len(mx.dialogs) == 3
-    assert worlds[path[-1] - 1].result("retry")["attempt"] == 1
+    assert harnesses[path[-1] - 1].result("retry")["attempt"] == 1
 
 
 async def test_hosts_with_conflicting_ip_ownership_do_not_loop() -> None:
     mx = FakeMx()
-    async with hosts(mx, View(1, {B: {2}}), View(2, {B: {1}})) as worlds:
-        assert await follow(worlds, mapped(B)) == [1, 2, 1]
-    assert (parked(worlds[0]).queue_message.headers[REASON_HEADER], mx.mail) == ("source-ip", [])
+    async with hosts(mx, View(1, {B: {2}}), View(2, {B: {1}})) as harnesses:
+        assert await follow(harnesses, mapped(B)) == [1, 2, 1]
+    assert (parked(harnesses[0]).queue_message.headers[REASON_HEADER], mx.mail) == ("source-ip", [])
 
 
 @pytest.mark.parametrize("owners", [set(), {1}], ids=["owner down", "just removed from this host"])
@@ -174,8 +174,8 @@ async def test_unknown_ip_bounces_mail_only_if_the_database_is_reachable(is_curr
 
 async def test_unusable_mapped_ip_falls_back_to_a_default_ip_on_another_host() -> None:
     mx, owners = FakeMx(), {"::1": {2}, A: {1}}
-    async with hosts(mx, View(1, owners), View(2, owners), smtp_default_ips=(A,)) as worlds:
-        assert await follow(worlds, mapped("::1")) == [1, 2, 1]
+    async with hosts(mx, View(1, owners), View(2, owners), smtp_default_ips=(A,)) as harnesses:
+        assert await follow(harnesses, mapped("::1")) == [1, 2, 1]
     assert [mail.client_ip for mail in mx.mail] == [A]
 
 

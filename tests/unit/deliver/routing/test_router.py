@@ -20,12 +20,12 @@ OWN = "198.51.100.1"
 
 def router(resolver: FakeResolver, seed: int = 1, *, control=None, **changes) -> Router:
     # Documentation addresses stand in for public ones.
-    around = network_context(is_own=lambda ip: ip == OWN, is_private=lambda ip: ip.startswith(("10.", "127.", "fd")))
+    network = network_context(is_own=lambda ip: ip == OWN, is_private=lambda ip: ip.startswith(("10.", "127.", "fd")))
     return Router(
         options(**{"delivery_allow_private": False, **changes}),
         resolver=resolver,
         rules=control or live_rules(lambda: START),
-        network=around,
+        network=network,
         rng=random.Random(seed),
     )
 
@@ -38,8 +38,8 @@ async def hosts_tried(resolver: FakeResolver, domain: str = "example.com", seed:
 async def failure(resolver: FakeResolver, domain: str = "example.com", **changes):
     with pytest.raises(HostFailure) as caught:
         await hosts_tried(resolver, domain, **changes)
-    ending = caught.value.result
-    return ending.state, ending.result, ending.code, ending.status, ending.final
+    result = caught.value.result
+    return result.state, result.result, result.code, result.status, result.final
 
 
 def resolver_with(*hosts: tuple[int, str, str]) -> FakeResolver:

@@ -50,16 +50,16 @@ class FakeConnection:
         self._opener.busy.release()
         await self._opener.gate.wait()
         await asyncio.sleep(0)  # a real reply takes at least one loop iteration
-        ending = self._endings(self)
-        if isinstance(ending, Exception):
-            raise ending
-        self.is_usable = not ending.stale
-        return [ending]
+        attempt_result = self._endings(self)
+        if isinstance(attempt_result, Exception):
+            raise attempt_result
+        self.is_usable = not attempt_result.stale
+        return [attempt_result]
 
     async def wait_idle(self, wake: asyncio.Future[bool], idle_s: float) -> None:
-        leaving = asyncio.ensure_future(self.left.wait())
-        await asyncio.wait([leaving, wake], return_when=asyncio.FIRST_COMPLETED)
-        leaving.cancel()
+        peer_left = asyncio.ensure_future(self.left.wait())
+        await asyncio.wait([peer_left, wake], return_when=asyncio.FIRST_COMPLETED)
+        peer_left.cancel()
 
     async def close(self) -> None:
         self._opener.open_now -= 1
@@ -69,13 +69,13 @@ class FakeConnection:
 
 
 class FakeOpener:
-    """Opens connections, or fails, once its ``door`` event is set."""
+    """Opens connections, or fails, once its ``open_gate`` event is set."""
 
     def __init__(self) -> None:
         self.gate = asyncio.Event()
         self.gate.set()
-        self.door = asyncio.Event()
-        self.door.set()
+        self.open_gate = asyncio.Event()
+        self.open_gate.set()
         self.busy = asyncio.Semaphore(0)
         self.asked: list[str | None] = []
         self.opened: list[FakeConnection] = []
@@ -87,7 +87,7 @@ class FakeOpener:
         self, route: Route, source: str | None, tls: TlsRequirement, take_turn: Callable[[], float]
     ) -> FakeConnection:
         self.asked.append(source)
-        await self.door.wait()
+        await self.open_gate.wait()
         failure = self.failures.pop(0) if self.failures else None
         if failure is not None:
             raise failure
@@ -102,23 +102,23 @@ def site(name: str = "mx") -> Route:
     return Route(name, (), 25)
 
 
-class Bench:
+class DispatcherHarness:
     """A dispatcher and its opener."""
 
     def __init__(self, slots: int = 1 << 30, processes: int = 1, prefetch: int = 1000, **changes) -> None:
-        self.crowded = False
+        self.is_congested = False
         self.meters = new_counters(processes=processes)
         self.opener = FakeOpener()
         self.slots = FakeSlots(slots)
-        self.told: list[None] = []
+        self.full_signals: list[None] = []
         self.dispatcher = Dispatcher(
             options(**changes),
             connector=self.opener,
             slots=self.slots,
             counters=self.meters,
             rng=random.Random(1),
-            on_full=lambda: self.told.append(None),
-            is_congested=lambda: self.crowded,
+            on_full=lambda: self.full_signals.append(None),
+            is_congested=lambda: self.is_congested,
             prefetch=prefetch,
         )
 
@@ -162,41 +162,41 @@ class Bench:
 
 
 @pytest.fixture
-async def bench():
-    benches: list[Bench] = []
+async def make_harness():
+    harnesses: list[DispatcherHarness] = []
 
-    def make(**changes) -> Bench:
-        benches.append(Bench(**changes))
-        return benches[-1]
+    def make(**changes) -> DispatcherHarness:
+        harnesses.append(DispatcherHarness(**changes))
+        return harnesses[-1]
 
     yield make
-    for each in benches:
+    for each in harnesses:
         each.opener.gate.set()
-        each.opener.door.set()
+        each.opener.open_gate.set()
         await each.dispatcher.stop(1)
 
 
-async def test_sequential_jobs_reuse_one_connection(bench):
-    b = bench()
+async def test_sequential_jobs_reuse_one_connection(make_harness):
+    b = make_harness()
     assert await b.put() is ACCEPTED
     assert await b.put() is ACCEPTED
     assert [connection.message_count for connection in b.opener.opened] == [2]
 
 
-async def test_only_one_connection_is_attempted_until_site_answers(bench):
-    b = bench()
-    b.opener.door.clear()
+async def test_only_one_connection_is_attempted_until_site_answers(make_harness):
+    b = make_harness()
+    b.opener.open_gate.clear()
     jobs = [b.put() for _ in range(100)]
     await b.settle()
     assert len(b.opener.asked) == 1
     b.opener.failures = [HostFailure(DEAD)]
-    b.opener.door.set()
+    b.opener.open_gate.set()
     assert set(await asyncio.gather(*jobs)) == {DEAD}
     assert len(b.opener.asked) == 1
 
 
-async def test_connections_ramp_up_to_the_limit(bench):
-    b = bench(delivery_connections_per_site=7)
+async def test_connections_ramp_up_to_the_limit(make_harness):
+    b = make_harness(delivery_connections_per_site=7)
     await b.prove()
     b.opener.gate.clear()
     jobs = [b.put() for _ in range(100)]
@@ -207,10 +207,10 @@ async def test_connections_ramp_up_to_the_limit(bench):
     assert b.opener.peak_connections == 7
 
 
-async def test_connections_to_new_site_start_at_two_and_grow_by_two_per_reply(bench):
-    b = bench(delivery_connections_per_site=20)
-    ending = DEAD
-    b.opener.endings = lambda connection: ending
+async def test_connections_to_new_site_start_at_two_and_grow_by_two_per_reply(make_harness):
+    b = make_harness(delivery_connections_per_site=20)
+    attempt_result = DEAD
+    b.opener.endings = lambda connection: attempt_result
     b.opener.gate.clear()
     jobs = [b.put(f"user{n}") for n in range(100)]
     await b.settle()
@@ -218,7 +218,7 @@ async def test_connections_to_new_site_start_at_two_and_grow_by_two_per_reply(be
     b.opener.gate.set()
     assert set(await asyncio.gather(*jobs)) == {DEAD}
     assert b.opener.peak_connections == 2
-    ending = ACCEPTED
+    attempt_result = ACCEPTED
     assert await b.put() is ACCEPTED
     assert await b.put() is ACCEPTED
     b.opener.gate.clear()
@@ -230,10 +230,10 @@ async def test_connections_to_new_site_start_at_two_and_grow_by_two_per_reply(be
     assert b.opener.peak_connections == 20
 
 
-async def test_unresponsive_site_gets_no_new_connections_under_memory_pressure(bench, clock):
-    b = bench(delivery_connections_per_site=8)
+async def test_unresponsive_site_gets_no_new_connections_under_memory_pressure(make_harness, clock):
+    b = make_harness(delivery_connections_per_site=8)
     await b.prove()
-    b.crowded = True
+    b.is_congested = True
     b.opener.gate.clear()
     clock.forward(pool.SILENT_THRESHOLD_S)
     jobs = [b.put(f"user{n}") for n in range(20)]
@@ -244,23 +244,23 @@ async def test_unresponsive_site_gets_no_new_connections_under_memory_pressure(b
     assert b.opener.peak_connections > 1
 
 
-async def test_connections_ramp_up_after_memory_pressure_ends(bench, clock, monkeypatch):
+async def test_connections_ramp_up_after_memory_pressure_ends(make_harness, clock, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
-    b = bench(delivery_connections_per_site=8)
-    b.crowded = True
+    b = make_harness(delivery_connections_per_site=8)
+    b.is_congested = True
     b.opener.gate.clear()
     jobs = [b.put(f"user{n}") for n in range(20)]
     await b.settle()
     assert b.opener.open_now == 1
-    b.crowded = False
+    b.is_congested = False
     await b.sweep()
     assert b.opener.open_now == 2
     b.opener.gate.set()
     assert set(await asyncio.gather(*jobs)) == {ACCEPTED}
 
 
-async def test_no_more_connections_than_jobs(bench):
-    b = bench()
+async def test_no_more_connections_than_jobs(make_harness):
+    b = make_harness()
     await b.prove()
     b.opener.gate.clear()
     jobs = [b.put() for _ in range(3)]
@@ -270,14 +270,14 @@ async def test_no_more_connections_than_jobs(bench):
     await asyncio.gather(*jobs)
 
 
-async def test_jobs_on_one_connection_are_delivered_in_order(bench):
-    b = bench(delivery_connections_per_site=1)
+async def test_jobs_on_one_connection_are_delivered_in_order(make_harness):
+    b = make_harness(delivery_connections_per_site=1)
     await asyncio.gather(*[b.put(f"user{n}") for n in range(10)])
     assert b.opener.opened[0].carried == [f"user{n}" for n in range(10)]
 
 
-async def test_rejected_extra_connection_is_not_retried_immediately(bench):
-    b = bench()
+async def test_rejected_extra_connection_is_not_retried_immediately(make_harness):
+    b = make_harness()
     b.opener.gate.clear()
     b.opener.failures = [None, *[HostFailure(DEAD)] * 50]
     jobs = [b.put() for _ in range(20)]
@@ -287,8 +287,8 @@ async def test_rejected_extra_connection_is_not_retried_immediately(bench):
     assert len(b.opener.asked) == 2
 
 
-async def test_site_connection_limit_is_shared_fairly_between_source_ips(bench):
-    b = bench(delivery_connections_per_site=2)
+async def test_site_connection_limit_is_shared_fairly_between_source_ips(make_harness):
+    b = make_harness(delivery_connections_per_site=2)
     b.opener.gate.clear()
     first = [b.put(source="192.0.2.1") for _ in range(10)]
     await b.settle()
@@ -317,8 +317,8 @@ SHARED = EffectiveLimits(connections=Limit(2, b"one for all sites"))
     ],
     ids=["site", "operator", "port", "order"],
 )
-async def test_different_routes_use_separate_connections_despite_shared_limits(bench, one, other):
-    b = bench()
+async def test_different_routes_use_separate_connections_despite_shared_limits(make_harness, one, other):
+    b = make_harness()
     assert await b.put(route=one, limits=SHARED) is ACCEPTED
     b.opener.failures = [HostFailure(DEAD)]
     assert await b.put(route=other, limits=SHARED) is DEAD
@@ -326,8 +326,8 @@ async def test_different_routes_use_separate_connections_despite_shared_limits(b
     assert len(b.opener.opened) == 1
 
 
-async def test_stuck_site_does_not_block_other_sites(bench):
-    b = bench(delivery_connections_per_site=1)
+async def test_stuck_site_does_not_block_other_sites(make_harness):
+    b = make_harness(delivery_connections_per_site=1)
     b.opener.gate.clear()
     stuck = b.put(route=site("slow"))
     await b.settle()
@@ -336,8 +336,8 @@ async def test_stuck_site_does_not_block_other_sites(bench):
     await stuck
 
 
-async def test_job_on_stale_connection_is_retried_first_on_a_new_one(bench):
-    b = bench(delivery_connections_per_site=1)
+async def test_job_on_stale_connection_is_retried_first_on_a_new_one(make_harness):
+    b = make_harness(delivery_connections_per_site=1)
     b.opener.endings = lambda connection: STALE if connection.message_count > 1 else ACCEPTED
     jobs = [b.put(f"user{n}") for n in range(4)]
     assert await asyncio.gather(*jobs) == [ACCEPTED] * 4
@@ -346,31 +346,31 @@ async def test_job_on_stale_connection_is_retried_first_on_a_new_one(bench):
     ]  # fmt: skip
 
 
-async def test_retries_on_stale_connections_are_limited(bench):
-    b = bench()
+async def test_retries_on_stale_connections_are_limited(make_harness):
+    b = make_harness()
     b.opener.endings = lambda connection: STALE
     assert await b.put() is STALE
     assert len(b.opener.opened) == dispatch.MAX_STALE_RETRIES + 1
 
 
-async def test_waiting_job_times_out_at_its_deadline(bench, monkeypatch):
+async def test_waiting_job_times_out_at_its_deadline(make_harness, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
-    b = bench(delivery_connections_per_site=1)
-    b.opener.door.clear()
-    ending = await b.put(life_s=0)
-    assert (ending.state, ending.result) == ("connect", "timeout")
-    b.opener.door.set()
+    b = make_harness(delivery_connections_per_site=1)
+    b.opener.open_gate.clear()
+    attempt_result = await b.put(life_s=0)
+    assert (attempt_result.state, attempt_result.result) == ("connect", "timeout")
+    b.opener.open_gate.set()
     b.opener.gate.clear()
     busy = b.put()
     await b.settle()
-    ending = await b.put(life_s=0)
-    assert (ending.state, ending.result) == ("process", "timeout")
+    attempt_result = await b.put(life_s=0)
+    assert (attempt_result.state, attempt_result.result) == ("process", "timeout")
     b.opener.gate.set()
     assert await busy is ACCEPTED
 
 
-async def test_unexpected_exception_fails_only_affected_jobs(bench):
-    b = bench()
+async def test_unexpected_exception_fails_only_affected_jobs(make_harness):
+    b = make_harness()
     b.opener.failures = [ZeroDivisionError("open")]
     with pytest.raises(ZeroDivisionError):
         await b.put()
@@ -381,8 +381,8 @@ async def test_unexpected_exception_fails_only_affected_jobs(bench):
     assert await b.put() is ACCEPTED
 
 
-async def test_cancelled_job_is_not_delivered(bench):
-    b = bench(delivery_connections_per_site=1)
+async def test_cancelled_job_is_not_delivered(make_harness):
+    b = make_harness(delivery_connections_per_site=1)
     b.opener.gate.clear()
     first, second = b.put("first"), b.put("second")
     await b.settle()
@@ -393,8 +393,8 @@ async def test_cancelled_job_is_not_delivered(bench):
     assert b.opener.opened[0].carried == ["first", "third"]
 
 
-async def test_shutdown_requeues_waiting_jobs_and_finishes_running_ones(bench):
-    b = bench(delivery_connections_per_site=1)
+async def test_shutdown_requeues_waiting_jobs_and_finishes_running_ones(make_harness):
+    b = make_harness(delivery_connections_per_site=1)
     b.opener.gate.clear()
     running = b.put()
     await b.settle()
@@ -411,8 +411,8 @@ async def test_shutdown_requeues_waiting_jobs_and_finishes_running_ones(bench):
     assert b.opener.open_now == 0
 
 
-async def test_idle_site_queues_are_removed(bench):
-    b = bench()
+async def test_idle_site_queues_are_removed(make_harness):
+    b = make_harness()
     for number in range(10):
         await b.put(route=site(f"mx{number}"))
     for connection in b.opener.opened:
@@ -428,12 +428,12 @@ def fast_slot_polling(monkeypatch):
     monkeypatch.setattr(slot_queue, "POLL_INTERVAL_S", 0.001)
 
 
-async def test_mail_waits_while_no_connection_slot_is_free(bench, fast_slot_polling):
-    b = bench(slots=0)
+async def test_mail_waits_while_no_connection_slot_is_free(make_harness, fast_slot_polling):
+    b = make_harness(slots=0)
     jobs = [b.put(route=site(f"mx{number}")) for number in range(5)]
     await asyncio.sleep(0.01)
     assert b.opener.asked == []
-    assert b.told == [None]
+    assert b.full_signals == [None]
     b.slots.free = 1
     await asyncio.wait(jobs, return_when=asyncio.FIRST_COMPLETED)
     assert [job.done() for job in jobs] == [True, False, False, False, False]
@@ -442,8 +442,8 @@ async def test_mail_waits_while_no_connection_slot_is_free(bench, fast_slot_poll
     assert [connection.message_count for connection in b.opener.opened] == [1] * 5
 
 
-async def test_idle_connection_is_closed_to_free_slot_for_another_site(bench, fast_slot_polling):
-    b = bench(slots=2)
+async def test_idle_connection_is_closed_to_free_slot_for_another_site(make_harness, fast_slot_polling):
+    b = make_harness(slots=2)
     assert await b.put(route=site("first")) is ACCEPTED
     assert await b.put(route=site("second")) is ACCEPTED
     await b.settle()
@@ -454,8 +454,8 @@ async def test_idle_connection_is_closed_to_free_slot_for_another_site(bench, fa
     assert len(b.opener.opened) == 3
 
 
-async def test_slot_is_released_however_connection_ends(bench, fast_slot_polling):
-    b = bench(slots=1)
+async def test_slot_is_released_however_connection_ends(make_harness, fast_slot_polling):
+    b = make_harness(slots=1)
     b.opener.failures = [HostFailure(DEAD), ZeroDivisionError("open")]
     assert await b.put() is DEAD
     await b.settle()
@@ -479,9 +479,9 @@ async def test_slot_is_released_however_connection_ends(bench, fast_slot_polling
     assert b.slots.held == set()
 
 
-async def test_shutdown_during_connect_releases_slot(bench):
-    b = bench()
-    b.opener.door.clear()
+async def test_shutdown_during_connect_releases_slot(make_harness):
+    b = make_harness()
+    b.opener.open_gate.clear()
     job = b.put()
     await b.settle()
     assert len(b.slots.held) == 1
@@ -492,9 +492,9 @@ async def test_shutdown_during_connect_releases_slot(bench):
     assert b.slots.held == set()
 
 
-async def test_job_that_times_out_waiting_for_slot_is_requeued_without_attempt(bench, monkeypatch):
+async def test_job_that_times_out_waiting_for_slot_is_requeued_without_attempt(make_harness, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
-    b = bench(slots=0)
+    b = make_harness(slots=0)
     with pytest.raises(ShuttingDown):
         await b.put(life_s=0)
     b.slots.free = 1
@@ -550,8 +550,8 @@ async def outcome(job: asyncio.Task[AttemptResult]) -> AttemptResult | Exception
     return result
 
 
-async def test_rate_limit_holds_a_few_jobs_and_postpones_the_rest(bench, clock):
-    b = bench()
+async def test_rate_limit_holds_a_few_jobs_and_postpones_the_rest(make_harness, clock):
+    b = make_harness()
     jobs = [b.put(f"user{n}", limits=limited(messages_per_minute=60)) for n in range(10)]
     await b.settle()
     away = [outcome.exception() for outcome in jobs if outcome.done() and outcome.exception() is not None]
@@ -569,8 +569,8 @@ async def test_rate_limit_holds_a_few_jobs_and_postpones_the_rest(bench, clock):
     assert len(b.opener.opened) == 1
 
 
-async def test_job_with_reservation_goes_before_new_jobs(bench, clock):
-    b = bench()
+async def test_job_with_reservation_goes_before_new_jobs(make_harness, clock):
+    b = make_harness()
     limits = limited(messages_per_minute=60)
     first = [b.put(limits=limits) for _ in range(9)]
     await b.settle()
@@ -591,8 +591,8 @@ async def test_job_with_reservation_goes_before_new_jobs(bench, clock):
     assert isinstance(newcomer.exception(), Postponed)
 
 
-async def test_job_requeued_early_keeps_reservation_unless_limits_changed(bench):
-    b = bench()
+async def test_job_requeued_early_keeps_reservation_unless_limits_changed(make_harness):
+    b = make_harness()
     limits = limited(messages_per_minute=1)
     jobs = [b.put(limits=limits) for _ in range(3)]
     await b.settle()
@@ -607,8 +607,8 @@ async def test_job_requeued_early_keeps_reservation_unless_limits_changed(bench)
     assert await b.put(limits=limited(messages_per_minute=6000), parked=parked, early_s=1234.0) is ACCEPTED
 
 
-async def test_job_that_would_expire_first_gets_no_rate_limit_reservation(bench):
-    b = bench()
+async def test_job_that_would_expire_first_gets_no_rate_limit_reservation(make_harness):
+    b = make_harness()
     limits = limited(messages_per_minute=1)
     jobs = [b.put(limits=limits, expires_in_s=100.0) for _ in range(5)]
     await b.settle()
@@ -618,8 +618,8 @@ async def test_job_that_would_expire_first_gets_no_rate_limit_reservation(bench)
     assert b.dispatcher.queues()[0].limiter.backlog_s() < 200
 
 
-async def test_job_with_long_rate_limit_wait_is_postponed(bench):
-    b = bench()
+async def test_job_with_long_rate_limit_wait_is_postponed(make_harness):
+    b = make_harness()
     limits = limited(messages_per_minute=1, messages_burst=2)
     b.opener.gate.clear()
     jobs = [b.put(limits=limits) for _ in range(2)]
@@ -631,8 +631,8 @@ async def test_job_with_long_rate_limit_wait_is_postponed(bench):
     assert third.wait_s > 50
 
 
-async def test_throttled_domain_does_not_delay_others_on_same_site(bench):
-    b = bench(delivery_connections_per_site=2)
+async def test_throttled_domain_does_not_delay_others_on_same_site(make_harness):
+    b = make_harness(delivery_connections_per_site=2)
     slow = [b.put("slow", limits=limited(messages_per_minute=1)) for _ in range(5)]
     fast = [b.put(f"fast{n}") for n in range(50)]
     assert set(await asyncio.gather(*fast)) == {ACCEPTED}
@@ -640,8 +640,8 @@ async def test_throttled_domain_does_not_delay_others_on_same_site(bench):
     await asyncio.gather(*slow, return_exceptions=True)
 
 
-async def test_connection_rate_limit_spaces_out_new_connections(bench, clock):
-    b = bench(delivery_messages_per_connection=1)
+async def test_connection_rate_limit_spaces_out_new_connections(make_harness, clock):
+    b = make_harness(delivery_messages_per_connection=1)
     jobs = [b.put(limits=limited(connections_per_minute=60)) for _ in range(2)]
     await b.settle()
     assert len(b.opener.opened) == 1
@@ -652,8 +652,8 @@ async def test_connection_rate_limit_spaces_out_new_connections(bench, clock):
     assert len(b.opener.opened) == 2
 
 
-async def test_connection_limit_counts_other_processes(bench, clock):
-    b = bench(delivery_connections_per_site=3)
+async def test_connection_limit_counts_other_processes(make_harness, clock):
+    b = make_harness(delivery_connections_per_site=3)
     b.slots.elsewhere[b"site mx"] = 3
     job = b.put()
     await b.settle()
@@ -664,8 +664,8 @@ async def test_connection_limit_counts_other_processes(bench, clock):
     assert await job is ACCEPTED
 
 
-async def test_throttle_overrides_configured_connection_limit(bench):
-    b = bench(delivery_connections_per_site=2)
+async def test_throttle_overrides_configured_connection_limit(make_harness):
+    b = make_harness(delivery_connections_per_site=2)
     b.opener.gate.clear()
     capped = [b.put(limits=limited(connections=1)) for _ in range(10)]
     await b.settle()
@@ -680,14 +680,14 @@ async def test_throttle_overrides_configured_connection_limit(bench):
     await asyncio.gather(*capped, *uncapped)
 
 
-async def test_throttle_can_limit_messages_per_connection(bench):
-    b = bench(delivery_connections_per_site=1)
+async def test_throttle_can_limit_messages_per_connection(make_harness):
+    b = make_harness(delivery_connections_per_site=1)
     await asyncio.gather(*[b.put(limits=limited(messages_per_connection=2)) for _ in range(5)])
     assert [connection.message_count for connection in b.opener.opened] == [2, 2, 1]
 
 
-async def test_process_over_its_share_gives_up_connections_on_request(bench, clock):
-    b = bench(processes=2, delivery_connections_per_site=4)
+async def test_process_over_its_share_gives_up_connections_on_request(make_harness, clock):
+    b = make_harness(processes=2, delivery_connections_per_site=4)
     await b.prove()
     b.opener.gate.clear()
     jobs = [b.put() for _ in range(40)]
@@ -703,14 +703,14 @@ async def test_process_over_its_share_gives_up_connections_on_request(bench, clo
     await asyncio.gather(*jobs)
 
 
-async def test_process_requests_connections_only_when_below_its_share(bench):
-    b = bench(processes=2, delivery_connections_per_site=4)
+async def test_process_requests_connections_only_when_below_its_share(make_harness):
+    b = make_harness(processes=2, delivery_connections_per_site=4)
     b.slots.elsewhere[b"site mx"] = 4
     job = b.put()
     await b.settle()
     assert connection_limiter.is_share_requested(b.meters, b"site mx")
     job.cancel()
-    c = bench(processes=2, delivery_connections_per_site=4)
+    c = make_harness(processes=2, delivery_connections_per_site=4)
     c.slots.elsewhere[b"site mx"] = 2
     c.opener.gate.clear()
     jobs = [c.put() for _ in range(10)]
@@ -721,8 +721,8 @@ async def test_process_requests_connections_only_when_below_its_share(bench):
     await asyncio.gather(*jobs)
 
 
-async def test_jobs_beyond_ready_queue_limit_are_postponed_with_backoff(bench):
-    b = bench(delivery_connections_per_site=1)
+async def test_jobs_beyond_ready_queue_limit_are_postponed_with_backoff(make_harness):
+    b = make_harness(delivery_connections_per_site=1)
     b.opener.gate.clear()
     running = b.put()
     await b.settle()
@@ -741,16 +741,16 @@ async def test_jobs_beyond_ready_queue_limit_are_postponed_with_backoff(bench):
     assert await asyncio.gather(running, *jobs[:2]) == [ACCEPTED] * 3
 
 
-async def test_slow_site_sheds_jobs_under_memory_pressure(bench, clock, monkeypatch):
+async def test_slow_site_sheds_jobs_under_memory_pressure(make_harness, clock, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
-    b = bench(delivery_connections_per_site=1)
+    b = make_harness(delivery_connections_per_site=1)
     b.opener.gate.clear()
     jobs = [b.put(f"user{n}") for n in range(100)]
     await b.settle()
     clock.forward(10)
     await b.sweep()
     assert not any(job.done() for job in jobs)
-    b.crowded = True
+    b.is_congested = True
     await b.sweep()
     assert [n for n, job in enumerate(jobs) if not job.done()] == list(range(20))
     assert {job.exception().reason for job in jobs[20:]} == {"full"}
@@ -759,13 +759,13 @@ async def test_slow_site_sheds_jobs_under_memory_pressure(bench, clock, monkeypa
     assert set(await asyncio.gather(*jobs[:20])) == {ACCEPTED}
 
 
-async def test_burst_after_idle_period_does_not_mark_site_as_slow(bench, clock, monkeypatch):
+async def test_burst_after_idle_period_does_not_mark_site_as_slow(make_harness, clock, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
-    b = bench(delivery_connections_per_site=1)
+    b = make_harness(delivery_connections_per_site=1)
     await b.prove()
     clock.forward(3600)
     await b.sweep()
-    b.crowded = True
+    b.is_congested = True
     b.opener.gate.clear()
     jobs = [b.put(f"user{n}") for n in range(100)]
     await b.sweep()
@@ -774,28 +774,28 @@ async def test_burst_after_idle_period_does_not_mark_site_as_slow(bench, clock, 
     assert set(await asyncio.gather(*jobs)) == {ACCEPTED}
 
 
-async def test_unresponsive_sites_together_hold_at_most_a_quarter_of_prefetch(bench, monkeypatch):
+async def test_unresponsive_sites_together_hold_at_most_a_quarter_of_prefetch(make_harness, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
     for module in (pool, ready):
         monkeypatch.setattr(module, "SILENT_THRESHOLD_S", 0.0)
-    b = bench(prefetch=400)
-    b.opener.door.clear()
-    b.crowded = True
+    b = make_harness(prefetch=400)
+    b.opener.open_gate.clear()
+    b.is_congested = True
     jobs = [b.put(route=site(f"mx{n}")) for _ in range(20) for n in range(50)]
     await until(lambda: sum(not job.done() for job in jobs) <= 100)
     await b.sweep()
     waiting = [job for job in jobs if not job.done()]
     assert len(waiting) == 100
     assert {job.exception().reason for job in jobs if job.done()} == {"full"}
-    b.opener.door.set()
+    b.opener.open_gate.set()
     assert set(await asyncio.gather(*waiting)) == {ACCEPTED}
 
 
-async def test_in_flight_jobs_count_toward_limit_for_unresponsive_sites(bench, clock, monkeypatch):
+async def test_in_flight_jobs_count_toward_limit_for_unresponsive_sites(make_harness, clock, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
-    b = bench(prefetch=400)
+    b = make_harness(prefetch=400)
     b.opener.gate.clear()
-    b.crowded = True
+    b.is_congested = True
     jobs = [b.put(route=site(f"mx{n}")) for _ in range(20) for n in range(50)]
     await b.settle()
     clock.forward(pool.SILENT_THRESHOLD_S)
@@ -808,16 +808,16 @@ async def test_in_flight_jobs_count_toward_limit_for_unresponsive_sites(bench, c
     assert set(await asyncio.gather(*waiting)) == {ACCEPTED}
 
 
-async def test_jobs_beyond_daily_cap_are_postponed(bench):
-    b = bench()
+async def test_jobs_beyond_daily_cap_are_postponed(make_harness):
+    b = make_harness()
     jobs = [b.put(daily=DailyCap(2, b"day")) for _ in range(4)]
     outcomes = [await outcome(job) for job in jobs]
     assert outcomes[:2] == [ACCEPTED] * 2
     assert [postponed.reason for postponed in outcomes[2:]] == ["warm-up"] * 2
 
 
-async def test_no_connection_is_opened_after_daily_cap_is_reached(bench):
-    b = bench()
+async def test_no_connection_is_opened_after_daily_cap_is_reached(make_harness):
+    b = make_harness()
     day = DailyCap(1, b"day")
     assert await b.put(daily=day) is ACCEPTED
     postponed = await outcome(b.put(daily=day, route=site("other")))
@@ -825,9 +825,9 @@ async def test_no_connection_is_opened_after_daily_cap_is_reached(bench):
     assert len(b.opener.opened) == 1
 
 
-async def test_waiting_jobs_are_rechecked_after_rule_change(bench, monkeypatch):
+async def test_waiting_jobs_are_rechecked_after_rule_change(make_harness, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
-    b = bench(delivery_connections_per_site=1)
+    b = make_harness(delivery_connections_per_site=1)
     b.opener.gate.clear()
     running, waiting = b.put(), b.put()
     await b.settle()
@@ -840,8 +840,8 @@ async def test_waiting_jobs_are_rechecked_after_rule_change(bench, monkeypatch):
     assert not b.dispatcher.queues()
 
 
-async def test_urgent_mail_goes_first_but_leaves_every_fifth_turn_to_others(bench):
-    b = bench(delivery_connections_per_site=1)
+async def test_urgent_mail_goes_first_but_leaves_every_fifth_turn_to_others(make_harness):
+    b = make_harness(delivery_connections_per_site=1)
     b.opener.gate.clear()
     jobs = [b.put("first")]
     await b.settle()
@@ -855,8 +855,8 @@ async def test_urgent_mail_goes_first_but_leaves_every_fifth_turn_to_others(benc
     assert connection.carried == ["first", *urgent[:4], "news0", *urgent[4:], "news1", "news2"]
 
 
-async def test_urgent_mail_bypasses_rate_limit_backlog(bench):
-    b = bench()
+async def test_urgent_mail_bypasses_rate_limit_backlog(make_harness):
+    b = make_harness()
     limits = EffectiveLimits(messages_per_minute=Limit(60.0, b"slow"))
     news = [b.put(f"news{number}", limits=limits) for number in range(200)]
     await b.settle()

@@ -36,7 +36,7 @@ class Site:
         self.record: DnsAnswer = txt("1")
         self.served: str | Exception = ENFORCE
         self.fetched: list[str] = []
-        self.told: list[tuple[str, str]] = []
+        self.failures: list[tuple[str, str]] = []
         self.gate = asyncio.Event()
         self.gate.set()
         self.policies = self.sender()
@@ -49,7 +49,7 @@ class Site:
             store=PolicyStore(self.directory / "mta-sts"),
             clock=self.clock,
             events=EventLog(self.lines, node="test", clock=self.clock, level="debug"),
-            on_failure=lambda domain, kind, reason: self.told.append((domain, kind)),
+            on_failure=lambda domain, kind, reason: self.failures.append((domain, kind)),
         )
 
     async def lookup(self, query: DnsQuery) -> DnsAnswer:
@@ -159,7 +159,7 @@ async def test_old_policy_is_kept_if_new_one_cannot_be_fetched(site, served, kin
     assert await site.mode() == "enforce"
     site.record, site.served = txt("2"), served
     assert [await site.mode() for _ in range(3)] == ["enforce"] * 3
-    assert site.told == [("a.test", kind)]
+    assert site.failures == [("a.test", kind)]
     site.clock.forward(301)
     site.served = TESTING
     assert await site.mode() == "testing"
@@ -182,7 +182,7 @@ async def test_fetch_timeout_means_no_policy(site, monkeypatch):
     monkeypatch.setattr(mta_sts_policies, "FETCH_TIMEOUT_S", 0.01)
     site.gate.clear()
     assert await site.mode() is None
-    assert site.told == [("a.test", "sts-policy-fetch-error")]
+    assert site.failures == [("a.test", "sts-policy-fetch-error")]
 
 
 async def test_mode_none_is_cached_and_disables_enforcement(site):

@@ -35,7 +35,7 @@ def found(*records: Any, secure: bool = True) -> DnsAnswer:
     return DnsAnswer(DnsStatus.RECORDS, records, secure)
 
 
-class Names:
+class FakeResolver:
     """A fake resolver whose answers are DNSSEC-validated by default."""
 
     def __init__(self, **answers: DnsAnswer) -> None:
@@ -56,9 +56,9 @@ class Names:
         return located
 
 
-def names(answers: Mapping[str, DnsAnswer]) -> Names:
+def names(answers: Mapping[str, DnsAnswer]) -> FakeResolver:
     """Return a resolver with answers keyed by ``<type> <name>``."""
-    subject = Names()
+    subject = FakeResolver()
     for query, answer in answers.items():
         kind, name = query.split()
         subject.answers[name, kind] = answer
@@ -146,7 +146,7 @@ class Sts:
         return self.policy
 
 
-def policies(dns: Names, sts: Mode | None = None, **overrides: Any) -> TlsPolicies:
+def policies(dns: FakeResolver, sts: Mode | None = None, **overrides: Any) -> TlsPolicies:
     """Return TLS policies that use *dns*."""
     usual: dict[str, Any] = {"trusts_dnssec": True, "clock": lambda: NOW, **overrides}
     return TlsPolicies(("dane", "mta-sts"), resolver=dns, sts=Sts(sts), **usual)  # type: ignore[arg-type]  # a fake
@@ -214,8 +214,10 @@ async def test_dane_only_uses_tlsa_records_regardless_of_other_settings():
     assert summarize(await tls_plan("dane-only", HERE, "enforce")) == ("dane", ["dane"], False)
     subject = policies(names(HERE), "enforce")
     subject.policies = ()
-    wish = transaction(b"TLS-Required: No\r\n\r\n")
-    assert summarize(await subject.build_plan(await subject.build_requirement(wish, ROUTE, "dane-only"), TARGET)) == (
+    opt_out = transaction(b"TLS-Required: No\r\n\r\n")
+    assert summarize(
+        await subject.build_plan(await subject.build_requirement(opt_out, ROUTE, "dane-only"), TARGET)
+    ) == (
         "dane",
         ["dane"],
         False,
@@ -239,9 +241,14 @@ async def test_dane_only_uses_tlsa_records_regardless_of_other_settings():
 async def test_dane_only_defers_without_usable_tlsa_records(answers, overrides):
     with pytest.raises(HostFailure) as caught:
         await tls_plan("dane-only", answers, "enforce", **overrides)
-    ending = caught.value.result
-    assert (ending.state, ending.result, ending.status, ending.final) == ("starttls", "error", "4.7.5", False)
-    assert (ending.peer.tls_policy, ending.peer.host) == ("dane", MX)
+    attempt_result = caught.value.result
+    assert (attempt_result.state, attempt_result.result, attempt_result.status, attempt_result.final) == (
+        "starttls",
+        "error",
+        "4.7.5",
+        False,
+    )
+    assert (attempt_result.peer.tls_policy, attempt_result.peer.host) == ("dane", MX)
 
 
 async def test_dane_is_not_used_without_dnssec_validated_mx():
@@ -290,8 +297,8 @@ async def test_requiretls_fails_permanently_without_authenticated_mx():
         await subject.build_plan(
             await subject.build_requirement(transaction(requiretls=True), ROUTE, "verified"), TARGET
         )
-    ending = caught.value.result
-    assert (ending.final, ending.code, ending.status) == (True, 550, "5.7.10")
+    attempt_result = caught.value.result
+    assert (attempt_result.final, attempt_result.code, attempt_result.status) == (True, 550, "5.7.10")
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ class Instance:
 
     def process(self, number: str) -> TlsReporter:
         """Return a new reporting process."""
-        where = TlsReportDestination(
+        destination = TlsReportDestination(
             queue="tls",
             is_outbox=self.sends,
             submitter=Submitter(name="out.test", contact="pm@out.test"),
@@ -62,7 +62,7 @@ class Instance:
         return TlsReporter(
             self.directory,
             TlsSessionCounter(self.directory, number, lookup=self.lookup, clock=self.clock),
-            where,
+            destination,
             broker=self.queues,
             lookup=self.lookup,
             events=EventLog(self.lines, node="test", clock=self.clock, level="debug"),
