@@ -105,12 +105,11 @@ async def test_high_priority_backlog_does_not_starve_normal_mail(connect: Connec
     assert (await consume_bodies(broker, queue, 1000)).count(b"plain") == 20
 
 
+@pytest.mark.parametrize("kind", ["quorum", "classic"])
 async def test_unset_default_and_low_priorities_are_consumed_in_publish_order(
-    connect: Connect, kind: str, rabbitmq: RabbitNode
+    connect: Connect, rabbitmq: RabbitNode
 ) -> None:
     """Other programs set no AMQP priority, and their mail must neither overtake mtaq's nor wait behind it."""
-    if kind == "embedded":
-        pytest.skip("only mtaq publishes there")
     broker = await connect()
     queue = await unique_queue(broker, ladder=True)
     await publish_many(broker, queue, 20, body=b"ours")

@@ -208,10 +208,13 @@ async def test_scan_can_replace_body_and_headers_of_message(broker: Broker) -> N
     assert (message.body, dict(message.headers)) == (b"new" * 1000, {"n": 1})
 
 
-async def test_scan_keeps_message_when_destination_queue_is_missing(broker: Broker) -> None:
+async def test_scan_keeps_message_when_destination_queue_is_missing(broker: Broker, address: BrokerAddress) -> None:
     queue = await unique_queue(broker)
     await publish_all(broker, queue, [b"a"])
-    with contextlib.suppress(UnconfirmedPublish):
+    if isinstance(address, EmbeddedAddress):
+        with pytest.raises(UnconfirmedPublish):
+            await broker.scan(queue, move_if_prefixed(b"a"), destination=unique_name())
+    else:
         scanned = await broker.scan(queue, move_if_prefixed(b"a"), destination=unique_name())
         assert (scanned.moved, scanned.rejected) == (0, 1)
     inbox = Inbox(ack=True)

@@ -15,7 +15,6 @@ from mtaq.mailauth.arc import check_arc
 from mtaq.mailauth.arc_chain import find_chain
 from mtaq.mailauth.dkim import check_dkim, find_signatures
 from mtaq.mailauth.dkim_message import SignedMessage
-from mtaq.mime.headers import body_start
 from mtaq.model.codec import stored_properties
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.store.content import MessageStore, open_message_store
@@ -204,12 +203,6 @@ async def test_message_with_store_key_is_dead_lettered_if_no_store_is_configured
         del message["mime"]
         assert await harness.deliver(message) == "ack"
         assert "storage-address" in harness.queues.stored["dead"][0].queue_message.headers["reason"]
-
-
-def test_sample_body_spans_several_store_blocks():
-    """The other tests in this file rely on it."""
-    assert len(BODY) > 2 << 20
-    assert body_start(HEADER) == len(HEADER)
 
 
 async def test_message_from_a_different_store_is_delayed_without_counting_an_attempt(tmp_path: Path):

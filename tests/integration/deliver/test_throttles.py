@@ -227,7 +227,7 @@ async def test_every_mx_host_tried_counts_toward_connection_rate_limit(tmp_path:
             assert two.dialogs
 
 
-@pytest.mark.skipif(not LONG, reason="takes three minutes; ./scripts/test --long")
+@pytest.mark.long
 async def test_message_rate_limit_holds_in_every_minute_across_worker_restart(tmp_path: Path) -> None:
     async with TimedMx() as mx, delivering(tmp_path, mx, throttle(messages_per_minute=300)) as instance:
         await instance.publish(message(f"user{n}@example.com") for n in range(850))

@@ -64,7 +64,9 @@ async def test_consumer_guide_example_script_runs_and_exits_cleanly(example: str
 
 
 def test_all_example_scripts_are_extracted_from_consumer_guide() -> None:
-    assert len(EXAMPLES) == 7
+    """Otherwise pytest would silently skip the test that runs them."""
+    assert EXAMPLES
+    assert len(BLOCKS) == GUIDE.count("```py")
 
 
 def test_consumer_guide_pytest_example_passes() -> None:

@@ -176,4 +176,5 @@ async def test_unreachable_spam_filter_is_temperror(kind: str) -> None:
     engine: SpamEngine = spamassassin(port) if kind == "spamd" else Rspamd(f"http://127.0.0.1:{port}")
     result, reasons = await scan(engine, HAM)
     assert result.result == "temperror"
-    assert "timed out" not in reasons
+    [reason] = reasons
+    assert "timed out" not in reason
