@@ -63,12 +63,14 @@ class Variant:
         script: mtaq passes all mail through the README's script, and has a results queue and a message store.
         embedded: mtaq uses the embedded queue.
         production: Both relays use STARTTLS on both sides, and sign with DKIM.
+        large: The messages are so large that smtp-sink, which reads byte by byte, would be the bottleneck.
         recipients: Per message.
     """
 
     script: bool = False
     embedded: bool = False
     production: bool = False
+    large: bool = False
     recipients: int = 1
 
 
@@ -88,7 +90,7 @@ def running(
         directory.chmod(0o711)  # the Postfix user must be able to traverse it
         certificate = _create_certificate(directory) if variant.production else None
         sink: SmtpSink
-        if variant.production or variant.recipients > 1:
+        if variant.production or variant.large or variant.recipients > 1:
             sink = RecipientSink(directory, recipients=variant.recipients, certificate=certificate)
         else:
             sink = SmtpSink(directory, sessions=sessions)
