@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
 from functools import partial
 from typing import Final, get_args
@@ -48,6 +48,7 @@ from mtaq.feedback.tokens import mask_return_paths
 from mtaq.mime.fold import shorten_long_lines
 from mtaq.model.errors import BadMessage, ClaimConflict, OutOfFiles, StoreError
 from mtaq.model.message import OutboxMessage
+from mtaq.model.records import replace
 from mtaq.net.socks import SocksProxy
 from mtaq.smtp.client_commands import OnContent, Transaction
 from mtaq.smtp.data import has_long_line

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Decide which single-recipient transactions can be sent as one.
 
 Only transactions that are identical except for their RCPT command are combined, so every recipient gets the same bytes
@@ -10,18 +11,19 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Hashable, Mapping, Sequence, Set
-from dataclasses import replace
+from typing import Final
 
 from mtaq.model.message import OutboxMessage
+from mtaq.model.records import replace
 from mtaq.smtp.client_commands import PeerExtensions, Transaction
 from mtaq.smtp.dsn import RecipientDsn
 
 #: Bytes at each end of the content that go into a fingerprint. Hashing all of it would slow down every message.
-_FINGERPRINT_BYTES = 512
+_FINGERPRINT_BYTES: Final = 512
 #: How far into the content to look for our own ``Received`` header.
-_TRACE_HEADER_BYTES = 4096
+_TRACE_HEADER_BYTES: Final = 4096
 
-_is_mtaq_id = re.compile(r".+\.[0-9a-v]{26}\.[0-9]+").fullmatch
+_is_mtaq_id: Final = re.compile(r".+\.[0-9a-v]{26}\.[0-9]+").fullmatch
 
 
 def count_copies(message: OutboxMessage, content: bytes) -> int | None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from datetime import datetime
 
 from mtaq.config.storage import StorageOptions
@@ -20,6 +19,7 @@ from mtaq.mime.headers import body_start
 from mtaq.model.errors import BadMessage, ContentLost, StoreError, StoreUnavailable
 from mtaq.model.message import OutboxMessage, StoredBody
 from mtaq.model.outcome import Outcome
+from mtaq.model.records import replace
 from mtaq.model.stored_key import StoredKey, get_origin_store_id, parse_key
 from mtaq.store.content import MessageStore
 from mtaq.telemetry.event_types import STORE_LOST
@@ -109,7 +109,7 @@ class ContentLoader:
         if body is None:
             body = self._shared_bodies[key] = asyncio.ensure_future(store.open_body(key))
             body.add_done_callback(lambda _: body.get_loop().call_later(SHARE_BODY_S, self._shared_bodies.pop, key))
-        return asyncio.shield(body)
+        return body if body.done() else asyncio.shield(body)
 
     async def _render_template(self, store: MessageStore, message: OutboxMessage, fallback_id: str) -> OutboxMessage:
         template, files = message.template, {}

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Keep the recipients of a combined transaction out of each other's results.
 
 A result and its transcript reach scripts, bounces and console users who may only see one recipient's domain.
@@ -8,10 +9,10 @@ from __future__ import annotations
 import re
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import replace
 
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.model.address import Address
+from mtaq.model.records import replace
 from mtaq.telemetry.transcript import NOTE, RECEIVED, SENT, Chunk
 
 #: Replaces the address of another recipient in a reply.
@@ -36,9 +37,13 @@ def separate_results(
     redactor = _Redactor(addresses)
     started_at = lines[0][1][0] if lines else 0.0
     shared_chunks: list[Chunk] = [*transcript[:start], (started_at, NOTE, f"one of {len(recipients)} recipients")]
+    positions_by_owner: dict[int | None, list[int]] = {}
+    for position, (owner, _) in enumerate(lines):
+        positions_by_owner.setdefault(owner, []).append(position)
     separated_results = []
     for index, (result, address) in enumerate(zip(results, addresses, strict=True)):
-        chunks = [redactor.redact_chunk(chunk, address) for owner, chunk in lines if owner is None or owner == index]
+        positions = sorted(positions_by_owner.get(None, []) + positions_by_owner.get(index, []))
+        chunks = [redactor.redact_chunk(lines[position][1], address) for position in positions]
         peer = None if result.peer is None else result.peer._replace(transcript=shared_chunks + chunks)
         separated_results.append(replace(result, description=redactor.redact(result.description, address), peer=peer))
     return separated_results

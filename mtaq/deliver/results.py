@@ -118,12 +118,8 @@ class ResultPublisher:
         if is_undeliverable_bounce(claimed_message.message, outcome):
             unpublished_queues.append(await self._dead_letter_bounce(claimed_message, outcome))
         if queues := self._result_queues(claimed_message.message, outcome):
-            queue_message = _build_follow_up(
-                claimed_message, _encode_result_body(claimed_message.message, outcome), RESULT_TYPE
-            )
-            queue_message = replace(
-                queue_message, headers={**queue_message.headers, OUTCOME_HEADER: outcome["outcome"]}
-            )
+            body = _encode_result_body(claimed_message.message, outcome)
+            queue_message = _build_follow_up(claimed_message, body, RESULT_TYPE, {OUTCOME_HEADER: outcome["outcome"]})
             build_short_body = partial(_encode_short_result_body, claimed_message.message, outcome)
             for queue in queues:
                 rejection = await self._publish(queue, queue_message)
@@ -216,10 +212,9 @@ class ResultPublisher:
         )
         properties = build_outbox_properties(message, changes)
         amqp_id = _derive_amqp_id(claimed_message, outcome, b"retry", compute_checksum(properties))
-        queue_message = _build_follow_up(claimed_message, orjson.dumps(properties), OUTBOX_TYPE, amqp_id)
-        headers = {**queue_message.headers, **site_headers(outcome.get("site", ""))}
-        headers |= build_arrival_headers(claimed_message)
-        queue_message = replace(queue_message, priority=claimed_message.priority, headers=headers)
+        headers: Headers = {**site_headers(outcome.get("site", "")), **build_arrival_headers(claimed_message)}
+        queue_message = _build_follow_up(claimed_message, orjson.dumps(properties), OUTBOX_TYPE, headers, amqp_id)
+        queue_message = replace(queue_message, priority=claimed_message.priority)
         due_at = parse_time(outcome["next"])
         rejection = await self._publish(self._names.outbox, queue_message, until=due_at, max_rejections=MAX_REJECTIONS)
         if rejection is None:
@@ -261,7 +256,7 @@ class ResultPublisher:
         for name in ("results", "seen", "nextattempt", "copy-id", "parent-copy-id"):
             properties.pop(name, None)
         amqp_id = _derive_amqp_id(claimed_message, outcome, b"dead", compute_checksum(properties))
-        queue_message = _build_follow_up(claimed_message, orjson.dumps(properties), DSN_TYPE, amqp_id)
+        queue_message = _build_follow_up(claimed_message, orjson.dumps(properties), DSN_TYPE, {}, amqp_id)
         return await self._dead_letter_follow_up(
             claimed_message, queue_message, f"undeliverable bounce: {outcome['result']['description']}"
         )
@@ -419,7 +414,7 @@ def _copy_for_republish(
 
 
 def _build_follow_up(
-    claimed_message: ClaimedMessage, body: bytes, message_type: str, publish_id: str | None = None
+    claimed_message: ClaimedMessage, body: bytes, message_type: str, headers: Headers, publish_id: str | None = None
 ) -> QueueMessage:
     return QueueMessage(
         body=body,
@@ -427,7 +422,7 @@ def _build_follow_up(
         correlation_id=_truncate_id(claimed_message.message.message_id) or claimed_message.delivery.correlation_id,
         publish_id=publish_id,
         priority=claimed_message.delivery.priority,
-        headers=_get_trace_headers(claimed_message.delivery),
+        headers={**_get_trace_headers(claimed_message.delivery), **headers},
     )
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
@@ -37,6 +37,7 @@ from mtaq.mime.headers import header_end
 from mtaq.model.dkim_property import DkimRequest
 from mtaq.model.dns import DnsLookup
 from mtaq.model.message import OutboxMessage, StoredBody
+from mtaq.model.records import replace
 from mtaq.smtp.client_commands import PeerExtensions, Transaction
 from mtaq.smtp.data import normalize_line_endings
 from mtaq.smtp.grammar import parse_domain

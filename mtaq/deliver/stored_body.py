@@ -8,12 +8,13 @@ has to be changed.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from mtaq.limits.memory import MemoryBudget, MemoryLease
 from mtaq.model.errors import StoreUnavailable
 from mtaq.model.message import StoredBody
+from mtaq.model.records import replace
 from mtaq.model.stored_key import StoredKey
 from mtaq.smtp.client_commands import PeerExtensions, Transaction
 from mtaq.smtp.data import has_long_line

@@ -1,14 +1,14 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Host-wide claims, which ensure that only one process delivers a message at a time.
 
 A claim locks one byte of a file, at the offset given by the key's first 62 bits, and the kernel releases it if the
 process dies. A collision (about 1 in 10^12 at a million claims) only makes the second message wait.
 
 There are also four lossy shared-memory tables, each named below by its file suffix. They survive a crash but not a
-power
-loss:
+power loss:
 
 - *sending* marks messages whose content is being sent. A redelivery with this mark and no journal entry may be sent
-twice.
+  twice.
 - *twins* marks keys that may have a duplicate, so that even a copy that is not flagged as redelivered is
   looked up in the journal. It is cleared when one eighth full.
 - *equal* counts identical messages without an ID.
@@ -21,20 +21,21 @@ import mmap
 import os
 import struct
 from pathlib import Path
+from typing import Final
 
 from mtaq.localdb.file_locks import RangeLocks, open_private
 
 #: Size of the duplicate bitmap, and the number of marks after which it is cleared.
-_DUPLICATE_BITS = 1 << 23
+_DUPLICATE_BITS: Final = 1 << 23
 _MAX_DUPLICATE_MARKS = _DUPLICATE_BITS // 8
-_BITMAP_HEADER_BYTES = 8
+_BITMAP_HEADER_BYTES: Final = 8
 #: Slots in the sending table; only a few thousand are in use at once.
-_SENDING_SLOTS = 1 << 20
+_SENDING_SLOTS: Final = 1 << 20
 #: Slots in the table of consumed keys, each a four-byte fingerprint.
-_CONSUMED_SLOTS = 1 << 20
+_CONSUMED_SLOTS: Final = 1 << 20
 #: A slot in the table of identical messages (fingerprint and count), and the number of slots.
-_COUNTER_SLOT = struct.Struct("<4sI")
-_COUNTER_SLOTS = 1 << 20
+_COUNTER_SLOT: Final = struct.Struct("<4sI")
+_COUNTER_SLOTS: Final = 1 << 20
 
 
 class Claims:

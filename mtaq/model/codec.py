@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Encode and decode the JSON properties that carry message content."""
 
 from __future__ import annotations
@@ -5,21 +6,23 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Mapping, MutableMapping
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from mtaq.model.errors import BadMessage
 
 #: Properties that carry content; a message has exactly one of them, or ``key``.
-CONTENT_PROPERTIES = ("mime", "mime-base64")
+CONTENT_PROPERTIES: Final = ("mime", "mime-base64")
 #: The headers of a message whose content is stored under ``key``, as text or base64.
-HEADER_PROPERTIES = ("mime-header", "mime-header-base64")
+HEADER_PROPERTIES: Final = ("mime-header", "mime-header-base64")
 #: These refer to the message store only if there is no inline content; otherwise they are custom properties.
-STORED_PROPERTIES = ("key", *HEADER_PROPERTIES)
+STORED_PROPERTIES: Final = ("key", *HEADER_PROPERTIES)
 
 
 def is_stored(properties: Mapping[str, Any]) -> bool:
     """Return whether the content is in the message store rather than inline."""
-    return properties.get("key") is not None and all(properties.get(name) is None for name in CONTENT_PROPERTIES)
+    return (
+        properties.get("key") is not None and properties.get("mime") is None and properties.get("mime-base64") is None
+    )
 
 
 def content_property_names(properties: Mapping[str, Any]) -> tuple[str, ...]:
@@ -47,7 +50,7 @@ def get_stored_header(properties: Mapping[str, Any]) -> bytes | None:
     Raises:
         BadMessage: The property is malformed.
     """
-    text, base64_content = (properties.get(name) for name in HEADER_PROPERTIES)
+    text, base64_content = properties.get("mime-header"), properties.get("mime-header-base64")
     return (
         None
         if text is None and base64_content is None

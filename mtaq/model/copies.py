@@ -16,6 +16,7 @@ import binascii
 import re
 from collections.abc import Mapping
 from datetime import datetime
+from functools import lru_cache
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
@@ -141,18 +142,23 @@ def fingerprint_content(properties: Mapping[str, Any]) -> str:
     unless they are all there is. Template data always counts. ``mime`` may be bytes.
     """
     edits, data = properties.get("headers"), properties.get("data")
-    head = _read_head(properties)
-    blank_line = _find_blank_line(head)
-    fingerprint = "" if blank_line is None else "".join(_find_identifying_headers(head, 0, blank_line.start()))
-    if _find_message_id(fingerprint) is None:
+    fingerprint = _find_identity(_read_header_section(properties))
+    if not fingerprint:
         fingerprint = _hash_content(properties)
     elif edits is not None and re.search("(?i)subject|message-id", _to_json(edits)) is None:
         edits = None
     return fingerprint if edits is None and data is None else fingerprint + _to_json([edits, data])
 
 
-def _read_head(properties: Mapping[str, Any]) -> str:
-    """Return the start of the content after a line break; empty for a message object or malformed content."""
+@lru_cache(maxsize=16)  # the copies for the recipients of one message arrive together
+def _find_identity(header_section: str) -> str:
+    """Return the ``Message-ID`` and ``Subject`` headers; empty if there is no ``Message-ID``."""
+    headers = "".join(_find_identifying_headers("\n" + header_section))
+    return "" if _find_message_id(headers) is None else headers
+
+
+def _read_header_section(properties: Mapping[str, Any]) -> str:
+    """Return the headers without their last line feed; empty for a message object or malformed content."""
     content = properties.get("mime")
     if content is None:
         text = properties.get("mime-base64")
@@ -160,9 +166,12 @@ def _read_head(properties: Mapping[str, Any]) -> str:
             content = get_stored_header(properties) if text is None else binascii.a2b_base64(text[:_MAX_HEADER_CHARS])
         except (BadMessage, ValueError, TypeError, KeyError):
             return ""
-    if isinstance(content, str):
-        return "\n" + content[:_MAX_HEADER_CHARS]
-    return "\n" + content[:_MAX_HEADER_CHARS].decode(errors="replace") if isinstance(content, bytes) else ""
+    if isinstance(content, bytes):
+        content = content[:_MAX_HEADER_CHARS].decode(errors="replace")
+    if not isinstance(content, str) or content.startswith(("\n", "\r\n")):
+        return ""
+    blank_line = _find_blank_line(content, 0, _MAX_HEADER_CHARS)
+    return "" if blank_line is None else content[: blank_line.start()]
 
 
 def _hash_content(properties: Mapping[str, Any]) -> str:

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Message store keys, which name an object and allow its integrity to be checked.
 
 The format is ``object.copies.header.size.sha256``. Any other key is a plain object name, from a script that writes to
@@ -8,18 +9,18 @@ from __future__ import annotations
 
 import re
 import secrets
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-_match_key = re.compile(r"([0-9a-f]{32})\.([0-9]{1,9})\.([0-9]{1,15})\.([0-9]{1,15})\.([0-9a-f]{64})").fullmatch
+_match_key: Final = re.compile(r"([0-9a-f]{32})\.([0-9]{1,9})\.([0-9]{1,15})\.([0-9]{1,15})\.([0-9a-f]{64})").fullmatch
 #: Rejects path traversal and hidden files.
-_is_external_name = re.compile(
+_is_external_name: Final = re.compile(
     r"(?!.*(?:^|/)\.)[^/\\\x00-\x1f\x7f]{1,200}(?:/[^/\\\x00-\x1f\x7f]{1,200}){0,8}"
 ).fullmatch
 #: File systems limit each path segment, and S3 limits the whole name.
 _MAX_SEGMENT_BYTES, _MAX_NAME_BYTES = 255, 900
 #: An object name is 18 unique hex digits, this tag, and the 8 digits of the store ID. Earlier releases wrote no tag.
-_NAME_TAG = "57043d"
-_match_tagged_name = re.compile(rf"[0-9a-f]{{18}}{_NAME_TAG}([0-9a-f]{{8}})").fullmatch
+_NAME_TAG: Final = "57043d"
+_match_tagged_name: Final = re.compile(rf"[0-9a-f]{{18}}{_NAME_TAG}([0-9a-f]{{8}})").fullmatch
 
 
 class StoredKey(NamedTuple):

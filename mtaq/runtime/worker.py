@@ -107,7 +107,7 @@ async def run_worker(role: str, fd: int) -> None:
 
         history.seal = PropertySealer(settings.database_address).seal
     await service.start()
-    tune_garbage_collector()
+    tune_garbage_collector(role)
     if role == "deliver":
         use_batch_scheduling()
     queues_declared = asyncio.Event()
@@ -142,11 +142,11 @@ async def run_worker(role: str, fd: int) -> None:
     control_channel.close()
 
 
-def tune_garbage_collector() -> None:
-    """Exclude startup objects from garbage collection, and raise the GC threshold from 700 to 10,000."""
+def tune_garbage_collector(role: str) -> None:
+    """Exclude startup objects from garbage collection, and raise its threshold above the objects of mail in flight."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(10_000, 10, 10)
+    gc.set_threshold(*((100_000, 1, 5) if role == "deliver" else (10_000, 10, 10)))
     gc.enable()
 
 

@@ -70,6 +70,8 @@ class ContentDecoder:
         self._at_line_start = block.endswith(b"\n")
         prefix = b"" if self._is_first_block else _BODY_PREFIX
         self._is_first_block = False
+        if validate_content(block, (), dot_stuffed=self._dot_stuffed)[2] is None:  # clean, so skip two copies
+            return block
         block, repaired, self.rejection = validate_content(prefix + block, self._repairs, dot_stuffed=self._dot_stuffed)
         self.repaired = tuple(dict.fromkeys((*self.repaired, *repaired)))
         return block[len(prefix) :] if self.rejection is None else b""

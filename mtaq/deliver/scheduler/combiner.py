@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Collect jobs that can share a transaction.
 
 A job can attach itself to an identical job that has not started yet, becoming a *follower* of that *leader*. Only

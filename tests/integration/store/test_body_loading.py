@@ -32,6 +32,8 @@ from tests.support.fake_mx import FakeMx, Script
 from tests.support.keys import rsa_pem, rsa_record
 from tests.support.zones import run_with_zones
 
+pytestmark = pytest.mark.compiled
+
 HEADER = b"From: ada@example.org\r\nSubject: test\r\n\r\n"
 SHORT_LINES = (b"x" * 98 + b"\r\n") * 20
 LONG_LINE = b"y" * 999 + b"\r\n"
