@@ -36,7 +36,7 @@ CONTRAST = "color-contrast"
     ],
     ids=["light", "dark", "phone"],
 )
-def test_every_page_passes_accessibility_checks(
+def test_every_console_page_passes_accessibility_checks(
     browser: Browser, relay: ConsoleStack, phone: bool, dark: bool, axe_options: dict[str, object]
 ) -> None:
     """axe-core finds nothing serious on any page, and no page is wider than its window."""

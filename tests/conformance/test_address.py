@@ -40,20 +40,22 @@ def wanted(case: dict[str, Any]) -> tuple[str, ...]:
 
 
 @each_case
-def test_strict_mode_matches_test_vectors(suite: str, case: dict[str, Any]) -> None:
+def test_strict_address_validation_matches_test_vectors(suite: str, case: dict[str, Any]) -> None:
     """See RFC 5321 and RFC 6531."""
     assert (verdict(case["address"], strict=True) in wanted(case)) is not departs(suite, case["id"])
 
 
 @each_case
-def test_loose_mode_accepts_everything_strict_mode_does(suite: str, case: dict[str, Any]) -> None:
+def test_loose_address_validation_accepts_every_address_that_strict_validation_does(
+    suite: str, case: dict[str, Any]
+) -> None:
     strict = verdict(case["address"], strict=True)
     if strict != "invalid":
         assert verdict(case["address"], strict=False) == strict
 
 
 @pytest.mark.parametrize("case", [case for _, case in CASES if "ascii_domain" in case], ids=lambda case: case["id"])
-def test_domain_normalization_matches_test_vectors(case: dict[str, Any]) -> None:
+def test_address_domain_normalization_matches_test_vectors(case: dict[str, Any]) -> None:
     address = parse_mailbox(case["address"], strict=True, smtputf8=True)
     assert address.domain == case["domain"]
     assert to_a_label_domain(address.domain) == case["ascii_domain"]

@@ -38,19 +38,19 @@ def assert_conforms(case: dict[str, Any], result: ArcResult) -> None:
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-def test_verification_matches_arc_suite(case: dict[str, Any]) -> None:
+def test_arc_verification_matches_test_suite(case: dict[str, Any]) -> None:
     assert_conforms(case, run_with_zones(steps(case), split_zones(case["scenario"]["zone"])))
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-async def test_verification_matches_arc_suite_with_real_resolver(case: dict[str, Any]) -> None:
+async def test_arc_verification_matches_test_suite_with_real_resolver(case: dict[str, Any]) -> None:
     async with DnsServer(split_zones(case["scenario"]["zone"])) as server:
         resolver = Resolver(ResolverOptions(nameservers=(server.address,), hosts=Path("/nonexistent"), min_ttl_s=0))
         assert_conforms(case, await run_dns_steps(steps(case), resolver.lookup))
 
 
 @pytest.mark.parametrize("case", params(SEALING))
-def test_sealing_matches_arc_suite(case: dict[str, Any]) -> None:
+def test_arc_sealing_matches_test_suite(case: dict[str, Any]) -> None:
     scenario, content = case["scenario"], case["message"].replace("\n", "\r\n").encode()
     message = SignedMessage(content)
     found = run_with_zones(check_arc(find_chain(message), now=NOW), split_zones(scenario["zone"])).result

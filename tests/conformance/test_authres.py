@@ -36,19 +36,19 @@ def parsed(field: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("case", params("authres/authres"))
-def test_parsing_matches_test_vectors(case: dict[str, Any]) -> None:
+def test_authentication_results_parsing_matches_test_vectors(case: dict[str, Any]) -> None:
     assert (parsed(case["header"]) == case["parsed"]) is not departs("authres/authres", case["id"])
 
 
 @pytest.mark.parametrize("case", READABLE)
-def test_parsed_header_round_trips(case: dict[str, Any]) -> None:
+def test_authentication_results_header_survives_parsing_and_formatting(case: dict[str, Any]) -> None:
     read = parse_authres(case["header"].partition(":")[2].encode())
     again = parse_authres(format_authres(read.authserv_id, read.verdicts).partition(b":")[2])
     assert (again.authserv_id, again.verdicts) == (read.authserv_id, read.verdicts)
 
 
 @pytest.mark.parametrize("case", params("authres/forged"))
-def test_forged_headers_are_removed_and_others_kept(case: dict[str, Any]) -> None:
+def test_forged_authentication_results_headers_are_removed_and_others_kept(case: dict[str, Any]) -> None:
     before, field, after = b"Subject: a\r\n", case["header"].encode() + b"\r\n", b"To: b\r\n\r\nbody\r\n"
     kept = field if case["expect"] == "keep" else b""
     is_met = remove_forged_results(before + field + after, OURS) == before + kept + after

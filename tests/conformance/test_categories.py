@@ -76,7 +76,7 @@ def diagnostics(case: dict[str, Any]) -> Iterator[Diagnostic]:
                 yield Diagnostic(verdict["reason"], int(code[1]), status and status[1], text)
 
 
-def test_reply_categories_agree_with_sisimai_except_listed_cases() -> None:
+def test_bounce_categories_agree_with_sisimai_library_except_for_known_differences() -> None:
     replies = [(case["file"].rpartition("/")[2], one) for case in cases("reports/sisimai") for one in diagnostics(case)]
     assert len(replies) > 130
     differing = {

@@ -15,7 +15,7 @@ SUITE = "crypt/hashes"
 
 
 @pytest.mark.parametrize("case", cases(SUITE), ids=lambda case: case["id"])
-def test_password_verification_matches_test_vectors(case: dict[str, Any]) -> None:
+def test_crypt_password_hash_verification_matches_test_vectors(case: dict[str, Any]) -> None:
     assert verify_password(case["password"], case["hash"]) is (case["ok"] and not departs(SUITE, case["id"]))
 
 

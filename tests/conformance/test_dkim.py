@@ -39,12 +39,12 @@ def assert_conforms(suite: str, case: dict[str, Any], result: DkimResult) -> Non
 
 
 @pytest.mark.parametrize(("suite", "case"), CASES)
-def test_verification_matches_dkim_suites(suite: str, case: dict[str, Any]) -> None:
+def test_dkim_verification_matches_test_suites(suite: str, case: dict[str, Any]) -> None:
     assert_conforms(suite, case, run_with_zones(steps(suite, case), split_zones(case["zone"])))
 
 
 @pytest.mark.parametrize(("suite", "case"), CASES)
-async def test_verification_matches_dkim_suites_with_real_resolver(suite: str, case: dict[str, Any]) -> None:
+async def test_dkim_verification_matches_test_suites_with_real_resolver(suite: str, case: dict[str, Any]) -> None:
     async with DnsServer(split_zones(case["zone"])) as server:
         resolver = Resolver(
             ResolverOptions(

@@ -45,12 +45,12 @@ def assert_conforms(case: dict[str, Any], result: DmarcResult) -> None:
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-def test_result_and_policy_match_dmarc_suite(case: dict[str, Any]) -> None:
+def test_dmarc_result_and_policy_match_test_suite(case: dict[str, Any]) -> None:
     assert_conforms(case, run_with_zones(steps(case), zones(case)))
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-async def test_result_and_policy_match_dmarc_suite_with_real_resolver(case: dict[str, Any]) -> None:
+async def test_dmarc_result_and_policy_match_test_suite_with_real_resolver(case: dict[str, Any]) -> None:
     async with DnsServer(zones(case)) as server:
         resolver = Resolver(ResolverOptions(nameservers=(server.address,), hosts=Path("/nonexistent"), min_ttl_s=0))
         assert_conforms(case, await run_dns_steps(steps(case), resolver.lookup))

@@ -40,7 +40,7 @@ def dot_stuffed(content: bytes) -> bytes:
 
 @each_case
 @pytest.mark.parametrize("block_bytes", [0, 7])
-async def test_message_round_trips_through_smtp_and_json_or_is_rejected(
+async def test_unusual_mime_message_survives_smtp_and_json_encoding_unchanged_or_is_rejected(
     suite: str, case: Json, block_bytes: int
 ) -> None:
     sent = on_the_wire(suite, case)
@@ -65,7 +65,7 @@ async def test_message_round_trips_through_smtp_and_json_or_is_rejected(
 
 
 @each_case
-def test_content_type_and_part_count_match_cpython(suite: str, case: Json) -> None:
+def test_mime_parser_finds_same_content_type_and_part_count_as_cpython(suite: str, case: Json) -> None:
     content = on_the_wire(suite, case)
     found = parse_entity(content, 0, len(content)).media_type, number_of_parts(content, 0, len(content))
     wanted = case["content_type"], case["parts"]
@@ -86,7 +86,7 @@ def number_of_parts(content: bytes, start: int, end: int, default: str = "text/p
 
 
 @each_case
-def test_whole_and_truncated_messages_are_parsed_without_error(suite: str, case: Json) -> None:
+def test_whole_and_truncated_mime_messages_are_parsed_without_error(suite: str, case: Json) -> None:
     content = on_the_wire(suite, case)
     for raw in [content, *(content[: len(content) * part // 7] for part in range(7))]:
         orjson.dumps([extracted(raw, "", "x@local.example"), parse_full(raw)])

@@ -18,7 +18,7 @@ def of_kind(kind: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("case", of_kind("policies"))
-def test_policy_parsing_matches_test_vectors(case: dict[str, Any]) -> None:
+def test_mta_sts_policy_parsing_matches_test_vectors(case: dict[str, Any]) -> None:
     expected = case["expect"]
     if not expected["valid"]:
         with pytest.raises(ValueError, match=r"version|mode|max_age"):
@@ -30,13 +30,13 @@ def test_policy_parsing_matches_test_vectors(case: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("case", of_kind("txt"))
-def test_txt_record_parsing_matches_test_vectors(case: dict[str, Any]) -> None:
+def test_mta_sts_txt_record_parsing_matches_test_vectors(case: dict[str, Any]) -> None:
     answer = DnsAnswer(DnsStatus.RECORDS, tuple((record.encode(),) for record in case["records"]))
     assert (parse_policy_id(answer) is not None) is case["sts_supported"]
 
 
 @pytest.mark.parametrize("case", of_kind("mx_match"))
-def test_mx_pattern_matching_matches_test_vectors(case: dict[str, Any]) -> None:
+def test_mta_sts_mx_pattern_matching_matches_test_vectors(case: dict[str, Any]) -> None:
     policy = parse_policy(f"version: STSv1\nmode: enforce\nmx: {case['pattern']}\nmax_age: 1\n".encode())
     assert isinstance(policy, StsPolicy)
     assert policy.allows_host(case["mx"]) is case["match"]

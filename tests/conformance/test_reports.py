@@ -54,7 +54,7 @@ def assert_conforms(suite: str, case: Json, got: object, wanted: object) -> None
 
 
 @pytest.mark.parametrize("case", params("reports/own"))
-def test_each_report_type_is_recognized_and_lookalikes_are_not(case: Json) -> None:
+def test_report_parser_recognizes_each_type_of_mail_report_and_ignores_lookalikes(case: Json) -> None:
     found = read(message("reports/own", case), "someone@reporter.example")
     assert_conforms("reports/own", case, found.get("type"), case["type"])
     for name, value in case["expect"].items():
@@ -99,7 +99,7 @@ def test_parsedmarc_sample_reports_are_recognized_in_every_container_format(case
 
 
 @pytest.mark.parametrize("case", params("reports/mail-auth"))
-def test_parsed_reports_contain_every_value_that_mail_auth_finds(case: Json) -> None:
+def test_parsed_reports_contain_every_value_that_the_mail_auth_library_finds(case: Json) -> None:
     theirs = orjson.loads((home("reports/mail-auth") / case["parsed"]).read_bytes())
     for mail in mails("reports/mail-auth", case):
         found = read(mail, "a@b.example")
@@ -145,7 +145,7 @@ def plain(value: Any) -> str:
 
 
 @pytest.mark.parametrize("suite", ["reports/flufl", "reports/sisimai"])
-def test_flufl_and_sisimai_collections_are_loaded(suite: str) -> None:
+def test_bounce_samples_from_flufl_and_sisimai_are_loaded(suite: str) -> None:
     assert len(params(suite)) > 50
 
 

@@ -73,7 +73,7 @@ def assert_conforms(suite: str, case: dict[str, Any], differences: list[str]) ->
 
 
 @params("smtp/aiosmtpd")
-async def test_replies_match_aiosmtpd_dialogs(case: dict[str, Any]) -> None:
+async def test_smtp_server_replies_match_sessions_recorded_from_aiosmtpd(case: dict[str, Any]) -> None:
     player = Player(options(case))
     differences: list[str] = []
     before: dict[str, Any] = {}
@@ -90,7 +90,7 @@ async def test_replies_match_aiosmtpd_dialogs(case: dict[str, Any]) -> None:
 
 
 @params("smtp/cpython-smtpd")
-async def test_replies_match_cpython_smtpd_dialogs(case: dict[str, Any]) -> None:
+async def test_smtp_server_replies_match_sessions_recorded_from_cpython_smtpd(case: dict[str, Any]) -> None:
     player = Player(options(case))
     differences = []
     for step in case["steps"]:
@@ -102,7 +102,7 @@ async def test_replies_match_cpython_smtpd_dialogs(case: dict[str, Any]) -> None
 
 
 @params("smtp/chasquid")
-async def test_replies_match_chasquid_dialogs(case: dict[str, Any]) -> None:
+async def test_smtp_server_replies_match_sessions_recorded_from_chasquid(case: dict[str, Any]) -> None:
     player = Player(LOOSE)
     differences = []
     for step in case["steps"]:
@@ -123,7 +123,7 @@ async def test_replies_match_chasquid_dialogs(case: dict[str, Any]) -> None:
 
 @params("smtp/state")
 @pytest.mark.parametrize("strict", [True, False])
-async def test_command_order_parameters_and_limits_follow_rfcs(case: dict[str, Any], strict: bool) -> None:
+async def test_smtp_server_enforces_rfc_command_order_parameters_and_limits(case: dict[str, Any], strict: bool) -> None:
     player = Player(replace(LOOSE, strict_addresses=strict))
     assert await player.code() == "220"
     differences = []

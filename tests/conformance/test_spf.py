@@ -39,12 +39,12 @@ def assert_conforms(case: dict[str, Any], result: SpfResult) -> None:
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-def test_result_and_explanation_match_openspf_suite(case: dict[str, Any]) -> None:
+def test_spf_result_and_exp_text_match_openspf_suite(case: dict[str, Any]) -> None:
     assert_conforms(case, run_with_zones(steps(case), openspf_zones(case["scenario"]["zonedata"])))
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-async def test_result_and_explanation_match_openspf_suite_with_real_resolver(case: dict[str, Any]) -> None:
+async def test_spf_result_and_exp_text_match_openspf_suite_with_real_resolver(case: dict[str, Any]) -> None:
     async with DnsServer(openspf_zones(case["scenario"]["zonedata"])) as server:
         resolver = Resolver(ResolverOptions(nameservers=(server.address,), hosts=Path("/nonexistent"), min_ttl_s=0))
         assert_conforms(case, await run_dns_steps(steps(case), resolver.lookup))

@@ -8,11 +8,11 @@ from tests.conformance.standards import main
 from tests.conformance.vectors import SUITES, case_ids, departures
 
 
-def test_standards_page_is_up_to_date() -> None:
+def test_documentation_page_of_supported_standards_is_up_to_date() -> None:
     assert main(["--check"]) == 0, "run scripts/standards"
 
 
-def test_each_listed_departure_names_an_existing_case_and_a_reason() -> None:
+def test_each_known_deviation_from_test_vectors_names_an_existing_case_and_a_reason() -> None:
     seen: set[tuple[str, str]] = set()
     for row in departures():
         assert row.suite in SUITES
@@ -26,7 +26,7 @@ def test_each_listed_departure_names_an_existing_case_and_a_reason() -> None:
 
 
 @pytest.mark.parametrize("suite", SUITES)
-def test_case_ids_are_unique(suite: str) -> None:
+def test_case_ids_are_unique_within_each_conformance_suite(suite: str) -> None:
     ids = case_ids(suite)
     assert "None" not in ids
     assert len(set(ids)) == len(ids)

@@ -338,7 +338,9 @@ class Sequence:
     ],
 )
 @pytest.mark.starts_first
-def test_reports_match_the_receiving_server(backend, batch, tmp_path, request):
+def test_traces_and_command_output_match_what_remote_server_received_in_random_scenarios(
+    backend, batch, tmp_path, request
+):
     address = (
         f"embedded://{tmp_path / 'queue'}" if backend == "embedded" else request.getfixturevalue("rabbitmq").address
     )

@@ -180,7 +180,7 @@ async def test_message_is_sent_once_when_worker_freezes_mid_delivery(tmp_path: P
         await assert_sent_once(node, mx, relays)
 
 
-async def test_redelivery_to_instance_with_separate_journal_is_logged_as_uncertain(
+async def test_redelivery_to_instance_with_separate_journal_is_logged_as_possible_duplicate(
     tmp_path: Path, node: RabbitNode
 ) -> None:
     """The second instance cannot know whether the frozen one will finish, so it sends the message too."""

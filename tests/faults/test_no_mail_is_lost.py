@@ -212,7 +212,7 @@ async def test_killing_workers_and_broker_loses_no_mail_routed_through_consumer_
 
 
 @pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
-async def test_deferred_mail_survives_kills(tmp_path: Path, kind: str) -> None:
+async def test_deferred_mail_survives_worker_and_broker_kills(tmp_path: Path, kind: str) -> None:
     """The sink defers half of the attempts, so the kills hit messages that are being rescheduled."""
     rounds = ["deliver", *(["broker"] if kind == "rabbitmq" else [])]
     with running_scenario(tmp_path, kind, faults=["--reply", "rcpt=451 later", "--percent", "50"]) as scenario:
@@ -226,7 +226,9 @@ async def test_deferred_mail_survives_kills(tmp_path: Path, kind: str) -> None:
 
 @pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=LONG_RABBITMQ)])
 @pytest.mark.parametrize(("threshold", "recipients"), [("storage_threshold", 1), ("storage_total_threshold", 3)])
-async def test_content_in_message_store_survives_kills(tmp_path: Path, kind: str, threshold: str, recipients: int):
+async def test_content_in_message_store_survives_process_kills(
+    tmp_path: Path, kind: str, threshold: str, recipients: int
+):
     """All content is in the store, and half of the attempts are deferred, so that retries read it again."""
     options = {"storage_address": f"dir://{tmp_path / 'store'}", threshold: 1}
     faults = ["--reply", "rcpt=451 later", "--percent", "50"]
@@ -239,7 +241,7 @@ async def test_content_in_message_store_survives_kills(tmp_path: Path, kind: str
 
 
 @pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
-async def test_multi_recipient_transactions_on_fallback_route_survive_kills(tmp_path: Path, kind: str) -> None:
+async def test_multi_recipient_transactions_on_fallback_route_survive_process_kills(tmp_path: Path, kind: str) -> None:
     """Each message has five recipients. The server accepts three per transaction and defers some."""
     faults = ["--reply", "rcpt=451 later", "--percent", "20", "--rule", "recipients: 3"]
     with running_scenario(tmp_path, kind, routes=True, faults=faults) as scenario:
@@ -252,7 +254,7 @@ async def test_multi_recipient_transactions_on_fallback_route_survive_kills(tmp_
 
 
 @pytest.mark.rabbitmq
-async def test_mail_published_without_amqp_message_id_survives_kills(tmp_path: Path) -> None:
+async def test_mail_published_without_amqp_message_id_survives_process_kills(tmp_path: Path) -> None:
     """Half of it is delayed or addressed to slow sites, while the broker and the workers are killed in turn."""
     slow = ["--rule", f"message to=*@slow*: wait {SLOW_S}, ok"]
     with running_scenario(tmp_path, "rabbitmq", faults=slow, rabbitmq_qos=100) as scenario:

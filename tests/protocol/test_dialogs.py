@@ -19,12 +19,12 @@ DIALOGS = [path for path in FILES if read_dialog(path).only != "direct"]
 
 @pytest.mark.parametrize("path", DIALOGS, ids=lambda path: path.stem)
 @pytest.mark.parametrize("block_bytes", [0, 1, 7])
-async def test_dialog_passes_with_any_input_block_size(path: Path, block_bytes: int) -> None:
+async def test_scripted_smtp_session_gets_expected_replies_however_input_is_split(path: Path, block_bytes: int) -> None:
     dialog = read_dialog(path)
     await run_dialog(path, SessionTransport(dialog.options, block_bytes=block_bytes, secure=dialog.tls == "always"))
 
 
-async def test_dialogs_cover_every_command_and_predefined_reply() -> None:
+async def test_scripted_smtp_sessions_cover_every_command_and_predefined_reply() -> None:
     replies_seen, commands_seen = b"", set()
     for path in DIALOGS:
         dialog = read_dialog(path)
@@ -40,14 +40,14 @@ async def test_dialogs_cover_every_command_and_predefined_reply() -> None:
     assert server_session._COMMANDS.keys() - commands_seen == set()
 
 
-async def test_dialog_runner_reports_line_of_wrong_reply(tmp_path: Path) -> None:
+async def test_smtp_script_runner_reports_line_of_wrong_reply(tmp_path: Path) -> None:
     path = tmp_path / "wrong.txt"
     path.write_text("S: 220 *\nC: NOOP\nS: 550 *\n")
     with pytest.raises(AssertionError, match=r"wrong\.txt:3: expected 550"):
         await run_dialog(path, SessionTransport(read_dialog(path).options))
 
 
-async def test_dialog_runner_fails_if_expected_close_does_not_happen(tmp_path: Path) -> None:
+async def test_smtp_script_runner_fails_if_expected_close_does_not_happen(tmp_path: Path) -> None:
     path = tmp_path / "open.txt"
     path.write_text("S: 220 *\nS: <closed>\n")
     with pytest.raises(AssertionError):

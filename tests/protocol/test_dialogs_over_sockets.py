@@ -212,7 +212,7 @@ async def connected(
 
 
 @pytest.mark.parametrize("path", PLAIN_DIALOGS + DIRECT_DIALOGS, ids=lambda path: path.stem)
-async def test_dialog_passes_over_plaintext_connection(
+async def test_scripted_smtp_session_gets_expected_replies_over_plaintext_connection(
     path: Path, authority: tuple[Path, ssl.SSLContext], tmp_path: Path
 ) -> None:
     dialog = read_dialog(path)
@@ -221,7 +221,9 @@ async def test_dialog_passes_over_plaintext_connection(
 
 
 @pytest.mark.parametrize("path", TLS_DIALOGS, ids=lambda path: path.stem)
-async def test_dialog_passes_after_starttls(path: Path, authority: tuple[Path, ssl.SSLContext], tmp_path: Path) -> None:
+async def test_scripted_smtp_session_gets_expected_replies_after_starttls(
+    path: Path, authority: tuple[Path, ssl.SSLContext], tmp_path: Path
+) -> None:
     dialog = read_dialog(path)
     async with connected(dialog, authority, tmp_path, implicit_tls=False) as transport:
         await transport.begin_inside_tls()
@@ -230,7 +232,7 @@ async def test_dialog_passes_after_starttls(path: Path, authority: tuple[Path, s
 
 @pytest.mark.extended
 @pytest.mark.parametrize("path", TLS_DIALOGS, ids=lambda path: path.stem)
-async def test_dialog_passes_with_implicit_tls(
+async def test_scripted_smtp_session_gets_expected_replies_with_implicit_tls(
     path: Path, authority: tuple[Path, ssl.SSLContext], tmp_path: Path
 ) -> None:
     dialog = read_dialog(path)
@@ -241,7 +243,7 @@ async def test_dialog_passes_with_implicit_tls(
 @pytest.mark.extended
 @pytest.mark.parametrize("header", HEADERS.values(), ids=HEADERS)
 @pytest.mark.parametrize("path", PLAIN_DIALOGS, ids=lambda path: path.stem)
-async def test_dialog_behind_proxy_protocol_passes(
+async def test_scripted_smtp_session_gets_expected_replies_behind_proxy_protocol(
     path: Path, header: bytes, authority: tuple[Path, ssl.SSLContext], tmp_path: Path
 ) -> None:
     dialog = read_dialog(path)
@@ -252,7 +254,7 @@ async def test_dialog_behind_proxy_protocol_passes(
 @pytest.mark.extended
 @pytest.mark.parametrize("header", HEADERS.values(), ids=HEADERS)
 @pytest.mark.parametrize("path", TLS_DIALOGS, ids=lambda path: path.stem)
-async def test_dialog_behind_proxy_protocol_passes_with_implicit_tls(
+async def test_scripted_smtp_session_gets_expected_replies_behind_proxy_protocol_with_implicit_tls(
     path: Path, header: bytes, authority: tuple[Path, ssl.SSLContext], tmp_path: Path
 ) -> None:
     dialog = read_dialog(path)

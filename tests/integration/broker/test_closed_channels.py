@@ -146,7 +146,7 @@ async def test_queue_scan_fails_on_channel_closure_and_next_scan_moves_the_rest(
     assert not held.is_stale
 
 
-async def test_channel_closure_redelivers_only_to_the_affected_script_loop(
+async def test_amqp_channel_closure_redelivers_messages_only_to_the_consumer_on_that_channel(
     broker: RabbitMQBroker, rabbitmq: RabbitNode
 ) -> None:
     queue, other = await unique_queue(broker), await unique_queue(broker)

@@ -295,7 +295,7 @@ async def test_publish_to_missing_queue_fails_and_next_publish_succeeds(broker: 
     await broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S)
 
 
-async def test_only_publishes_to_missing_queue_fail_when_message_ids_are_shared(broker: Broker) -> None:
+async def test_unroutable_publish_does_not_fail_other_publishes_with_the_same_message_id(broker: Broker) -> None:
     queue, missing_queue = await unique_queue(broker), unique_name("nowhere")
     targets = [queue, missing_queue] * 20
     sent = [queue_message(b"%d" % number, publish_id=f"shared-{number // 4}") for number in range(40)]

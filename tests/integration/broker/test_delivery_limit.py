@@ -71,7 +71,7 @@ async def test_repeated_partial_scans_lose_no_messages_to_rabbitmq_delivery_limi
     assert await read(broker, queue) == bodies
 
 
-async def test_repeatedly_rejected_move_keeps_message_despite_rabbitmq_delivery_limit(
+async def test_message_survives_more_failed_queue_moves_than_rabbitmq_delivery_limit(
     rabbitmq: RabbitNode, broker: Broker
 ) -> None:
     queue = await foreign_queue(rabbitmq, 5, [b"a"])
@@ -107,10 +107,10 @@ async def test_repeated_queue_peek_and_export_lose_no_messages_to_delivery_limit
     assert await read(broker, queue) == [body]
 
 
-async def test_delayed_message_over_policy_delivery_limit_reaches_outbox_early(
+async def test_delayed_message_that_exceeds_rabbitmq_delivery_limit_is_released_early_not_lost(
     rabbitmq: RabbitNode, broker: Broker
 ) -> None:
-    """It must not be lost."""
+    """A RabbitMQ policy sets the limit on the delay queue, and every scan counts as a delivery."""
     queue = await unique_queue(broker, ladder=True)
     await asyncio.to_thread(rabbitmq.ctl, "set_policy", queue, rf"^{queue}\.delay\.12$", '{"delivery-limit": 2}')
     try:

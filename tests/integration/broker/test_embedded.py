@@ -201,7 +201,7 @@ async def test_embedded_consumer_can_start_before_its_queue_is_declared(tmp_path
         await collector.wait(1)
 
 
-async def test_embedded_broker_with_declare_off_only_verifies_queues(tmp_path: Path) -> None:
+async def test_embedded_broker_checks_queues_without_creating_them_when_declaring_is_off(tmp_path: Path) -> None:
     async with open_embedded(tmp_path / "q"):
         verifier = EmbeddedBroker(tmp_path / "q", max_size_bytes=100, declare=False)
         await verifier.start()
@@ -212,7 +212,7 @@ async def test_embedded_broker_with_declare_off_only_verifies_queues(tmp_path: P
         await verifier.close()
 
 
-async def test_embedded_delays_expire_in_due_order_by_system_uptime(tmp_path: Path) -> None:
+async def test_embedded_queue_releases_delayed_messages_in_due_order_timed_by_system_uptime(tmp_path: Path) -> None:
     uptime_s = 1000.0
     async with open_embedded(tmp_path / "q", uptime=lambda: uptime_s) as broker:
         collector = Collector(broker, "outbox", ack=True)
@@ -227,7 +227,7 @@ async def test_embedded_delays_expire_in_due_order_by_system_uptime(tmp_path: Pa
         assert collector.bodies == ["now", "in a second", "in a minute"]
 
 
-async def test_embedded_delays_fall_back_to_wall_clock_after_reboot(
+async def test_embedded_queue_times_delayed_messages_by_wall_clock_after_reboot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queue_clock, "boot_id", lambda: "first boot")

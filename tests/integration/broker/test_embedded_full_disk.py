@@ -106,7 +106,7 @@ async def test_consumer_can_move_messages_between_queues_on_full_disk(disk: Path
 
 
 def test_claims_file_that_cannot_be_allocated_raises_error_with_path(tmp_path: Path) -> None:
-    """Failing at startup avoids a fatal signal later."""
+    """Workers lock messages in this file. Failing at startup avoids a fatal signal later."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (65536, before[1]))
     try:

@@ -21,7 +21,9 @@ async def publish(broker: EmbeddedBroker, submission: str, numbers: Iterable[int
     await asyncio.gather(*(broker.publish("outbox", message, timeout_s=MAX_WAIT_S) for message in messages))
 
 
-async def test_messages_of_one_submission_go_to_the_same_consumer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+async def test_embedded_queue_gives_all_recipients_of_one_submission_to_the_same_consumer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr(store, "_SIBLING_WAIT_S", 3600.0)
     async with open_embedded(tmp_path) as first, open_embedded(tmp_path) as second:
         collectors = [Collector(first, "outbox"), Collector(second, "outbox")]
@@ -34,7 +36,7 @@ async def test_messages_of_one_submission_go_to_the_same_consumer(tmp_path: Path
         assert sorted(len(collector.messages) for collector in collectors) == [0, 26]
 
 
-async def test_rest_of_submission_goes_to_another_consumer_when_first_is_at_prefetch_limit(tmp_path: Path):
+async def test_embedded_queue_gives_remaining_recipients_to_another_consumer_at_prefetch_limit(tmp_path: Path):
     async with open_embedded(tmp_path) as first, open_embedded(tmp_path) as second:
         full = Collector(first, "outbox", prefetch=2)
         await publish(first, "a", range(1, 6))

@@ -9,7 +9,7 @@ from tests.support.queues import Inbox
 from tests.support.waiting import MAX_WAIT_S
 
 
-async def test_embedded_queue_from_before_queued_at_column_opens_with_messages_intact(tmp_path):
+async def test_embedded_queue_database_without_queued_at_column_opens_with_messages_intact(tmp_path):
     with contextlib.closing(sqlite3.connect(tmp_path / "queue.db")) as database:
         database.executescript(f"""{tables.SCHEMA}
             PRAGMA user_version = 1;

@@ -149,7 +149,7 @@ async def test_queue_scan_includes_ready_and_delayed_high_priority_mail(connect:
 
 
 async def test_high_priority_mail_is_delivered_when_urgent_queue_is_missing(rabbitmq: RabbitNode) -> None:
-    """With ``rabbitmq-declare: false``, mtaq cannot create the queue."""
+    """The urgent queue holds high-priority mail. With ``rabbitmq-declare: false``, mtaq cannot create it."""
     async with contextlib.AsyncExitStack() as stack:
 
         async def connect(**options: object) -> RabbitMQBroker:

@@ -83,7 +83,7 @@ async def delay_all(broker: Broker, queue: str, bodies: list[bytes], delay_s: fl
         )
 
 
-async def test_scan_releases_only_selected_delayed_messages_with_their_properties(broker: Broker) -> None:
+async def test_queue_scan_releases_only_selected_delayed_messages_with_their_properties(broker: Broker) -> None:
     queue = await unique_queue(broker, ladder=True)
     for number, delay_s in enumerate((30, 700, 90_000, 40_000_000)):
         sent = queue_message(b"a%d" % number, publish_id=f"id-{number}", correlation_id=f"c{number}", priority=2)
@@ -103,7 +103,7 @@ async def test_scan_releases_only_selected_delayed_messages_with_their_propertie
     assert sum(depth.delayed.values()) == 4
 
 
-async def test_scan_leaves_unselected_delayed_messages_in_order_and_never_early(broker: Broker) -> None:
+async def test_queue_scan_leaves_unselected_delayed_messages_in_order_and_never_early(broker: Broker) -> None:
     queue = await unique_queue(broker, ladder=True)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=100, on_message=inbox)
@@ -143,7 +143,7 @@ async def record_arrival_times(inbox: Inbox, arrived_at: dict[bytes, float], cou
         await asyncio.sleep(0.01)
 
 
-async def test_delayed_message_that_falls_due_during_scan_is_still_delivered(
+async def test_delayed_message_that_falls_due_during_queue_scan_is_still_delivered(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue = await unique_queue(broker, ladder=True)
@@ -168,7 +168,7 @@ async def test_delayed_message_that_falls_due_during_scan_is_still_delivered(
     assert seen.count(b"first") <= 1
 
 
-async def test_scan_moves_selected_messages_to_other_queue_and_keeps_rest_in_order(broker: Broker) -> None:
+async def test_queue_scan_moves_selected_messages_to_other_queue_and_keeps_rest_in_order(broker: Broker) -> None:
     source, target = await unique_queue(broker), await unique_queue(broker)
     await publish_all(broker, source, [b"%c%02d" % (b"ab"[number % 2], number) for number in range(40)])
     assert (await broker.scan(source, move_if_prefixed(b"a"), destination=target)).moved == 20
@@ -181,7 +181,7 @@ async def test_scan_moves_selected_messages_to_other_queue_and_keeps_rest_in_ord
     assert remaining.bodies == [b"b%02d" % number for number in range(1, 40, 2)]
 
 
-async def test_scan_limit_visits_oldest_messages_and_removes_none(broker: Broker) -> None:
+async def test_queue_scan_with_limit_visits_oldest_messages_and_removes_none(broker: Broker) -> None:
     queue = await unique_queue(broker)
     await publish_all(broker, queue, [b"%02d" % number for number in range(30)])
     seen: list[bytes] = []
@@ -198,7 +198,7 @@ async def test_scan_limit_visits_oldest_messages_and_removes_none(broker: Broker
     assert depth.ready == 30
 
 
-async def test_scan_can_replace_body_and_headers_of_message(broker: Broker) -> None:
+async def test_queue_scan_can_replace_body_and_headers_of_message(broker: Broker) -> None:
     queue = await unique_queue(broker, ladder=True)
     await broker.publish(queue, queue_message(b"old", headers={"reason": "x"}), timeout_s=MAX_WAIT_S, delay_s=100)
     await broker.scan(queue, lambda scanned_message: queue_message(b"new" * 1000, headers={"n": 1}), delayed=True)
@@ -208,7 +208,9 @@ async def test_scan_can_replace_body_and_headers_of_message(broker: Broker) -> N
     assert (message.body, dict(message.headers)) == (b"new" * 1000, {"n": 1})
 
 
-async def test_scan_keeps_message_when_destination_queue_is_missing(broker: Broker, address: BrokerAddress) -> None:
+async def test_queue_scan_keeps_message_when_destination_queue_is_missing(
+    broker: Broker, address: BrokerAddress
+) -> None:
     queue = await unique_queue(broker)
     await publish_all(broker, queue, [b"a"])
     if isinstance(address, EmbeddedAddress):
@@ -222,14 +224,14 @@ async def test_scan_keeps_message_when_destination_queue_is_missing(broker: Brok
     await inbox.wait(1)
 
 
-async def test_missing_queue_fails_scan_and_has_no_depth(broker: Broker) -> None:
+async def test_scanning_missing_queue_raises_and_its_depth_is_none(broker: Broker) -> None:
     name = unique_name()
     with pytest.raises(UnconfirmedPublish):
         await broker.scan(name, lambda scanned_message: None)
     assert await broker.depths([name]) == {name: None}
 
 
-async def test_depths_counts_ready_and_delayed_messages_and_consumers(broker: Broker) -> None:
+async def test_queue_depth_counts_ready_messages_delayed_messages_and_consumers(broker: Broker) -> None:
     queue, other = await unique_queue(broker, ladder=True), await unique_queue(broker)
     await publish_all(broker, queue, ["1", "2", "3"])
     await delay_all(broker, queue, [b"x", b"y"], 60)
@@ -245,7 +247,7 @@ async def test_depths_counts_ready_and_delayed_messages_and_consumers(broker: Br
         await asyncio.sleep(0.01)
 
 
-async def test_concurrent_scans_neither_lose_nor_duplicate_messages(connect: Connect) -> None:
+async def test_concurrent_queue_scans_neither_lose_nor_duplicate_messages(connect: Connect) -> None:
     first, second = await connect(), await connect()
     queue = await unique_queue(first, ladder=True)
     await delay_all(first, queue, [b"a%03d" % number for number in range(300)], 100)
@@ -262,7 +264,7 @@ async def test_concurrent_scans_neither_lose_nor_duplicate_messages(connect: Con
 
 
 @pytest.mark.rabbitmq
-async def test_scan_beyond_prefetch_capacity_republishes_unselected_messages_once(
+async def test_queue_scan_beyond_prefetch_capacity_republishes_unselected_messages_once(
     rabbitmq: RabbitNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in (("MAX_CHANNELS", 2), ("MAX_PREFETCH", 30), ("MAX_READ_ONLY_PREFETCH", 30)):
@@ -307,7 +309,7 @@ async def test_repeated_scans_of_long_queue_see_same_order(broker: Broker, monke
 
 
 @pytest.mark.slow
-async def test_scan_releases_selected_messages_from_large_delayed_backlog(
+async def test_queue_scan_releases_selected_messages_from_large_delayed_backlog(
     broker: Broker, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With ``LONG=1``, it releases 100,000 of 150,000."""
@@ -327,7 +329,7 @@ async def test_scan_releases_selected_messages_from_large_delayed_backlog(
 
 
 @pytest.mark.rabbitmq
-async def test_connection_loss_during_scan_raises_error_and_loses_no_message(rabbitmq: RabbitNode) -> None:
+async def test_connection_loss_during_queue_scan_raises_error_and_loses_no_message(rabbitmq: RabbitNode) -> None:
     broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address), name="sweeping test"))
     other = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     await broker.start()

@@ -204,7 +204,7 @@ async def test_concurrent_delayed_publishes_share_one_exchange_lookup(
         assert lookups.names == [exchange] * 2
 
 
-async def test_exchange_lookup_that_predates_declaration_is_ignored(
+async def test_delayed_publish_succeeds_if_exchange_is_declared_while_its_lookup_is_pending(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broker, queue = await connect(), unique_name()
@@ -327,7 +327,7 @@ async def test_invalid_truncated_or_oversized_gzip_body_is_passed_through_unchan
     assert inbox.bodies == bodies
 
 
-async def test_foreign_message_gets_default_properties_and_only_simple_headers(
+async def test_message_from_other_amqp_client_gets_default_properties_and_only_scalar_headers(
     connect: Connect, channel: Channel
 ) -> None:
     broker = await connect()
@@ -528,7 +528,7 @@ async def test_message_is_redelivered_when_sending_its_ack_fails(
     assert (first.is_stale, second.is_stale) == (True, False)
 
 
-async def test_small_and_large_publishes_all_complete_with_confirm_window_of_one(connect: Connect) -> None:
+async def test_small_and_large_publishes_all_complete_when_only_one_may_await_its_confirm(connect: Connect) -> None:
     broker = await connect(throttle=1)
     queue = await unique_queue(broker)
     sizes = [10, 1_500_000] * 10

@@ -55,7 +55,7 @@ class Worker:
         return is_cancelled
 
 
-async def test_worker_applies_each_revision_of_a_cancellation_and_records_cancelled_recipients(database):
+async def test_delivery_worker_applies_updated_cancel_request_and_records_cancelled_recipients(database):
     worker, now = Worker(database), utc_now()
     cutoff_ms = to_unix_ms(now) - 1000
     cancellation = Cancellation("a", cutoff_ms, query=parse_query("tag:spring since:1h", now=now))

@@ -189,7 +189,7 @@ def test_resume_removes_pauses_by_id_by_condition_or_all(mtaq):
     assert run_json(mtaq, "resume", "--all") == {"removed": [everything], "missing": []}
 
 
-def test_throttle_test_shows_which_rule_sets_each_limit(mtaq):
+def test_throttle_test_command_shows_which_rule_sets_each_limit(mtaq):
     wide = run_json(mtaq, "throttle", "add", "--messages", "100", "--connections", "5")["id"]
     narrow = run_json(mtaq, "throttle", "add", "--pool", "bulk", "--site", "*.example.net", "--messages", "10")["id"]
     path_options = ["--pool", "bulk", "--domain", "example.com", "--site", "mx.example.net"]
@@ -199,7 +199,7 @@ def test_throttle_test_shows_which_rule_sets_each_limit(mtaq):
     ]
 
 
-def test_tls_test_shows_most_specific_rule_or_exits_1(mtaq):
+def test_tls_test_command_shows_most_specific_rule_or_exits_1(mtaq):
     assert mtaq("tls", "test", "--domain", "example.com")[:2] == (
         exits.FAILURE,
         "no TLS rule matches; delivery-security applies\n",
@@ -211,7 +211,7 @@ def test_tls_test_shows_most_specific_rule_or_exits_1(mtaq):
     assert run_json(mtaq, "tls", "test", *path_options) == [{"id": narrow, "level": "optional"}]
 
 
-def test_rewrite_test_prints_rewritten_message_or_exits_1(mtaq):
+def test_rewrite_test_command_prints_rewritten_message_or_exits_1(mtaq):
     assert mtaq("rewrite", "add", "--recipient", "*@a.example", "--new-recipient", r"\1@b.example")[0] == exits.OK
     assert run_json(mtaq, "rewrite", "test", "ann@a.example")["recipient"] == "ann@b.example"
     assert "ann@b.example" in mtaq("rewrite", "test", "ann@a.example")[1]
@@ -219,7 +219,7 @@ def test_rewrite_test_prints_rewritten_message_or_exits_1(mtaq):
 
 
 @pytest.mark.parametrize("command", ["flood", "response"])
-def test_flood_and_response_test_print_matching_patterns_or_exit_1(mtaq, command):
+def test_flood_test_and_response_test_commands_print_matching_reply_patterns_or_exit_1(mtaq, command):
     effect = ["--pause", "5m"] if command == "flood" else ["--action", "fail"]
     rule = run_json(mtaq, command, "add", "--code", "4xx", "--text", "too many", *effect)
     assert run_json(mtaq, command, "test", "--code", "421", "Too many connections") == [rule]
@@ -389,7 +389,7 @@ def test_suppression_import_reads_stdin_and_skips_overlong_line(mtaq, monkeypatc
     assert len(err) < 20_000
 
 
-def test_suppress_import_and_dkim_add_name_missing_input_file(mtaq, tmp_path):
+def test_suppress_import_and_dkim_add_commands_report_missing_input_file_by_name(mtaq, tmp_path):
     for arguments in (["suppress", "import"], ["dkim", "add", "example.com", "s1", "--key"]):
         status, _, err = mtaq(*arguments, str(tmp_path / "none"))
         assert status == exits.OS_ERROR

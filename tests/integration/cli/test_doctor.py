@@ -220,7 +220,7 @@ async def test_ptr_check_flags_missing_or_unconfirmed_reverse_dns(dns: DnsServer
     assert ("PTR" in finding.fix) is (mark == "wrong")
 
 
-async def test_port_check_blames_broker_for_421_and_suggests_restart_for_unopened_port(tmp_path: Path) -> None:
+async def test_doctor_blames_broker_for_421_greeting_and_suggests_restart_for_closed_smtp_port(tmp_path: Path) -> None:
     def defer(reader, writer):
         writer.write(f"421 4.3.2 {codes.UNAVAILABLE.text}\r\n".encode())
         writer.close()

@@ -223,7 +223,7 @@ def test_requeue_returns_script_failure_to_its_original_queue(cli: RelayCli) -> 
     assert '"script"' in cli.run("queue", "peek", inbox)
 
 
-def test_requeue_keeps_dead_results_whose_original_queue_is_unknown(cli: RelayCli) -> None:
+def test_requeue_command_leaves_dead_lettered_results_whose_original_queue_is_unknown(cli: RelayCli) -> None:
     """A result must never go to the outbox, and a missing queue does not block other dead letters."""
     dead, inbox = str(cli.relay.options["rabbitmq-dead"]), str(cli.relay.options["rabbitmq-inbox"])
 

@@ -117,7 +117,7 @@ MESSAGES = (
 )  # fmt: skip
 
 
-def test_export_and_import_preserve_messages_and_import_is_idempotent(cli: QueueCli) -> None:
+def test_queue_export_and_import_preserve_messages_and_import_is_idempotent(cli: QueueCli) -> None:
     cli.publish(*MESSAGES)
     cli.publish(QueueMessage(body=b"~later", type=OUTBOX_TYPE, publish_id="id-3"), delay_s=5000)
     before = cli.waiting(cli.outbox)
@@ -152,7 +152,7 @@ FOREIGN = Basic.Properties(
 
 
 @pytest.mark.rabbitmq
-def test_export_import_and_move_preserve_foreign_amqp_properties_and_headers(
+def test_queue_export_import_and_move_preserve_amqp_properties_and_headers_of_other_clients(
     rabbitmq: RabbitNode, tmp_path: Path
 ) -> None:
     cli, embedded = QueueCli(tmp_path, rabbitmq.address), tmp_path / "embedded"
@@ -183,7 +183,7 @@ def test_export_import_and_move_preserve_foreign_amqp_properties_and_headers(
     assert dict(found) == dict(FOREIGN)
 
 
-def test_export_can_be_piped_into_another_queue_but_not_the_same_one(cli: QueueCli) -> None:
+def test_queue_export_can_be_piped_into_another_queue_but_not_the_same_one(cli: QueueCli) -> None:
     cli.publish(*MESSAGES)
     for target, status in ((cli.other, 0), (cli.outbox, 65)):
         with subprocess.Popen(cli.command("export", cli.outbox), cwd=ROOT, stdout=subprocess.PIPE) as exporting:
@@ -198,7 +198,7 @@ def test_export_can_be_piped_into_another_queue_but_not_the_same_one(cli: QueueC
 INVALID_FIELDS = ('"headers": {"a": []}', '"priority": 999', '"amqp": "?"')
 
 
-def test_import_rejects_truncated_or_invalid_lines_and_keeps_earlier_ones(cli: QueueCli) -> None:
+def test_queue_import_rejects_truncated_or_invalid_lines_and_keeps_earlier_ones(cli: QueueCli) -> None:
     cli.publish(*MESSAGES)
     exported = cli.run("export", cli.outbox)
     cli.run("import", cli.other, text=exported[:-20], status=65)
@@ -211,14 +211,14 @@ def test_import_rejects_truncated_or_invalid_lines_and_keeps_earlier_ones(cli: Q
 
 
 @pytest.mark.parametrize("line", [b"\x1f\x8b\xff" * 1000, b'{"body": 1, "x": "' + b"x" * 5000 + b'"}', b"[" * 100_000])
-def test_import_error_does_not_print_the_whole_invalid_line(line: bytes) -> None:
+def test_queue_import_error_does_not_print_the_whole_invalid_line(line: bytes) -> None:
     """The line may be compressed data, or a message of several megabytes."""
     with pytest.raises(BadMessage) as error:
         parse_export_line(line)
     assert len(str(error.value)) < 300
 
 
-def test_export_to_closed_pipe_exits_cleanly_and_leaves_queue_intact(cli: QueueCli) -> None:
+def test_queue_export_to_closed_pipe_exits_cleanly_and_leaves_queue_intact(cli: QueueCli) -> None:
     cli.publish(*(QueueMessage(body=b"%03d" % number + bytes(100_000), type=OUTBOX_TYPE) for number in range(40)))
     with subprocess.Popen(cli.command("export", cli.outbox), cwd=ROOT, stdout=subprocess.PIPE) as exporting:
         assert exporting.stdout is not None
@@ -228,7 +228,7 @@ def test_export_to_closed_pipe_exits_cleanly_and_leaves_queue_intact(cli: QueueC
     assert len(cli.waiting(cli.outbox)) == 40
 
 
-def test_move_transfers_only_matching_messages_including_delayed_ones(cli: QueueCli) -> None:
+def test_queue_move_transfers_only_matching_messages_including_delayed_ones(cli: QueueCli) -> None:
     for number, delay_s in enumerate((0, 0, 5000)):
         body = json.dumps({"tag": "ab"[number % 2], "number": number}).encode()
         cli.publish(QueueMessage(body=body, type=OUTBOX_TYPE, publish_id=str(number), priority=2), delay_s=delay_s)
@@ -243,7 +243,7 @@ def test_move_transfers_only_matching_messages_including_delayed_ones(cli: Queue
     cli.run("move", cli.outbox, cli.outbox, status=64)
 
 
-def test_purge_needs_confirmation_and_deletes_only_matching_messages(cli: QueueCli) -> None:
+def test_queue_purge_needs_confirmation_and_deletes_only_matching_messages(cli: QueueCli) -> None:
     cli.publish(*(QueueMessage(body=b'{"tag": "%d"}' % number, type=OUTBOX_TYPE) for number in range(3)))
     cli.run("purge", cli.outbox, status=64)
     assert _run_with_answer(cli, "\n", "purge", cli.outbox) == 1
@@ -254,7 +254,7 @@ def test_purge_needs_confirmation_and_deletes_only_matching_messages(cli: QueueC
     assert cli.waiting(cli.outbox) == []
 
 
-def test_import_resets_arrival_time_and_cancellation_header(cli: QueueCli) -> None:
+def test_queue_import_resets_arrival_time_and_drops_cancelled_by_header(cli: QueueCli) -> None:
     """Otherwise an earlier cancellation would stop a corrected export."""
     cli.publish(QueueMessage(body=b"{}", type=OUTBOX_TYPE, headers={"arrived": 1, "cancelled-by": "request"}))
     exported = cli.run("export", cli.outbox)
@@ -264,7 +264,7 @@ def test_import_resets_arrival_time_and_cancellation_header(cli: QueueCli) -> No
     assert int(imported.headers["arrived"]) > 1
 
 
-def test_purge_older_than_deletes_only_old_messages_and_rejects_invalid_ages(cli: QueueCli) -> None:
+def test_queue_purge_older_than_deletes_only_old_messages_and_rejects_invalid_ages(cli: QueueCli) -> None:
     old, recent = "2001-01-01 00:00:00", format_time(utc_now())
     messages = [
         {"received": old},
@@ -285,7 +285,7 @@ def test_purge_older_than_deletes_only_old_messages_and_rejects_invalid_ages(cli
     assert cli.waiting(cli.outbox) == []
 
 
-def test_purge_match_follows_dotted_json_path(cli: QueueCli) -> None:
+def test_queue_purge_match_option_selects_messages_by_nested_json_property(cli: QueueCli) -> None:
     bodies = [b'{"connection": "ann"}', b'{"connection": {"user": "ann"}}', b'{"connection": {"user": "joann"}}']
     cli.publish(*(QueueMessage(body=body, type=OUTBOX_TYPE) for body in bodies))
     cli.run("purge", cli.outbox, "--match", "connection.user=ann", "--yes")

@@ -68,7 +68,7 @@ def test_local_addresses_are_normalized_added_listed_and_removed(mtaq):
     assert [row["pattern"] for row in list_rules(mtaq, "local")] == ["*@example.org"]
 
 
-def test_local_test_shows_matching_pattern_and_exits_1_for_non_local_address(mtaq):
+def test_local_test_command_shows_matching_pattern_and_exits_1_for_non_local_address(mtaq):
     assert mtaq("local", "add", "--kind", "regex", r"a+@example\.com")[0] == exits.OK
     assert mtaq("local", "test", "AAA@example.com")[0] == exits.OK
     status, out, _ = mtaq("local", "test", "aaa@example.com", "postmaster", "--json")
@@ -93,7 +93,7 @@ def test_network_blocks_are_added_with_reason_and_expiry_listed_and_removed(mtaq
     assert json.loads(out) == {"removed": ["192.0.2.1/32"], "missing": ["10.0.0.0/8"]}
 
 
-def test_source_set_replaces_ehlo_name_and_source_remove_deletes_it(mtaq):
+def test_source_command_replaces_and_removes_ehlo_name_of_source_ip(mtaq):
     for name in ("a.example.com", "B.example.com"):
         assert mtaq("source", "set", "2001:DB8::1", name)[0] == exits.OK
     assert [(row["ip"], row["name"]) for row in list_rules(mtaq, "source")] == [("2001:db8::1", "b.example.com")]
@@ -217,7 +217,7 @@ def test_local_block_and_source_commands_work_on_postgresql(mtaq, settings, post
     settings["database-address"] = postgresql.create_database()
     test_local_addresses_are_normalized_added_listed_and_removed(mtaq)
     test_network_blocks_are_added_with_reason_and_expiry_listed_and_removed(mtaq)
-    test_source_set_replaces_ehlo_name_and_source_remove_deletes_it(mtaq)
+    test_source_command_replaces_and_removes_ehlo_name_of_source_ip(mtaq)
 
 
 @pytest.mark.rabbitmq

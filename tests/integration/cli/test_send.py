@@ -105,14 +105,14 @@ def test_send_retries_when_local_relay_refuses_first_connection(
     assert len(sink.contents()) == 1
 
 
-def test_send_i_option_treats_lone_dot_as_content(start: Start, send: Send) -> None:
+def test_send_command_i_option_treats_lone_dot_as_content(start: Start, send: Send) -> None:
     sink = start()
     assert send(*server_option(sink), "-i", "a@x.test") == exits.OK
     assert send(*server_option(sink), "-oi", "a@x.test") == exits.OK
     assert sink.contents() == [MESSAGE.replace(b"\n", b"\r\n")] * 2
 
 
-def test_send_t_option_reads_recipients_from_headers_and_strips_bcc(start: Start, send: Send) -> None:
+def test_send_command_t_option_reads_recipients_from_headers_and_strips_bcc(start: Start, send: Send) -> None:
     sink = start()
     assert send(*server_option(sink), "-t", "a@x.test") == exits.OK
     assert sink.notes()[0]["forward-paths"] == ["a@x.test", "to@x.test", "bcc@x.test"]
@@ -130,7 +130,7 @@ def test_send_adds_headers_and_local_sender_to_bare_text(start: Start, send: Sen
 
 
 @pytest.mark.parametrize("text", ["", "<>"])
-def test_send_f_option_accepts_null_sender(start: Start, send: Send, text: str) -> None:
+def test_send_command_f_option_accepts_null_sender(start: Start, send: Send, text: str) -> None:
     sink = start()
     assert send(*server_option(sink), "-f", text, "a@x.test") == exits.OK
     assert sink.notes()[0]["reverse-path"] == ""
@@ -304,7 +304,9 @@ def test_send_splits_recipients_over_server_limit_into_transactions_on_one_conne
     assert len({note["connection"] for note in sink.notes()}) == 1
 
 
-def test_send_retries_with_fewer_recipients_when_data_is_rejected_for_too_many(start: Start, send: Send) -> None:
+def test_send_command_retries_with_fewer_recipients_after_too_many_recipients_reply_to_data(
+    start: Start, send: Send
+) -> None:
     sink = start(script="recipients: 100\ndata message=1: 554 5.5.0 too many recipients")
     assert send(*server_option(sink), *RECIPIENTS) == exits.OK
     assert delivered_recipients(sink) == sorted(RECIPIENTS)

@@ -165,7 +165,7 @@ def test_sink_close_rule_disconnects_after_reply(start: Start) -> None:
         assert is_disconnected(wire)
 
 
-def test_sink_keep_rule_stores_message_despite_rejection_or_disconnect(start: Start) -> None:
+def test_sink_keep_action_stores_message_despite_rejection_or_disconnect(start: Start) -> None:
     """This simulates a lost reply to the final dot."""
     sink = start("message message=1: keep, 451 4.3.0 so it seems\nmessage message=2: keep, ok\nmessage: keep, drop\n")
     with connect_and_ehlo(sink) as wire:
@@ -178,7 +178,7 @@ def test_sink_keep_rule_stores_message_despite_rejection_or_disconnect(start: St
     assert sink.contents() == [CONTENT, CONTENT, b"x\r\n"]
 
 
-def test_sink_after_rule_triggers_midway_through_data_and_bdat(start: Start) -> None:
+def test_sink_can_reject_or_disconnect_after_given_byte_count_of_data_or_bdat(start: Start) -> None:
     sink = start("content message=1: after 1000, 552 5.3.4 enough\ncontent: after 1000, drop\n")
     with connect_and_ehlo(sink) as wire:
         for line in ("MAIL FROM:<a@b.test>", "RCPT TO:<c@d.test>", "DATA"):
@@ -198,7 +198,7 @@ def test_sink_after_rule_triggers_midway_through_data_and_bdat(start: Start) -> 
     assert sink.contents() == []
 
 
-def test_sink_after_rule_ignores_short_content_and_following_pipelined_commands(start: Start) -> None:
+def test_sink_byte_count_fault_does_not_fire_on_shorter_message_or_pipelined_commands(start: Start) -> None:
     sink = start("content: after 1000, drop\ncontent: read 100000\n")
     with connect_and_ehlo(sink) as wire:
         wire.send(b"MAIL FROM:<a@b.test>\r\nRCPT TO:<c@d.test>\r\nDATA\r\nx\r\n.\r\nNOOP\r\nMAIL FROM:<a@b.test>\r\n")
@@ -206,7 +206,7 @@ def test_sink_after_rule_ignores_short_content_and_following_pipelined_commands(
     assert sink.contents() == [b"x\r\n"]
 
 
-def test_sink_pace_wait_and_read_rules_still_accept_message(start: Start) -> None:
+def test_sink_accepts_message_when_scripted_to_reply_and_read_slowly(start: Start) -> None:
     sink = start("ehlo: pace 0.001, ok\nmail: wait 0.01, pace 0.001, 250 slow\ncontent: read 1000000\n")
     with connect_and_ehlo(sink) as wire:
         wire.send(b"MAIL FROM:<a@b.test>\r\nRCPT TO:<c@d.test>\r\n")
@@ -245,7 +245,7 @@ def test_sink_stall_rule_holds_connection_until_client_disconnects(start: Start)
     assert sink.lines("closed")[0]["how"] == "stall"
 
 
-def test_sink_unasked_and_idle_rules_send_unsolicited_replies(start: Start) -> None:
+def test_sink_can_be_scripted_to_send_unsolicited_replies_after_command_or_when_idle(start: Start) -> None:
     sink = start("noop: unasked\nidle message=1: 250 2.0.0 still here\nidle message=2: wait 0.01, 421 4.4.2 bye\n")
     with connect_and_ehlo(sink) as wire:
         assert wire.say("NOOP").startswith("250")
@@ -265,7 +265,7 @@ def test_sink_closes_connection_after_421_reply_to_any_command(start: Start) -> 
             assert is_disconnected(wire)
 
 
-def test_sink_without_setting_disables_extensions_and_ehlo(start: Start) -> None:
+def test_sink_can_be_scripted_to_disable_esmtp_extensions_or_ehlo(start: Start) -> None:
     sink = start("without: PIPELINING, CHUNKING, DSN\nsize: 1000\n")
     with connect_and_ehlo(sink) as wire:
         ehlo_reply = wire.say("EHLO x")

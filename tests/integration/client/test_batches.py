@@ -77,7 +77,9 @@ async def test_message_acknowledged_inside_failing_batch_is_not_redelivered(
         assert (orjson.loads(remaining.body)["number"], remaining.headers["tries"]) == (1, 1)
 
 
-async def test_cancelled_batch_is_requeued_without_counting_a_try(address: str, names: dict[str, str]) -> None:
+async def test_cancelling_batch_handler_requeues_messages_without_counting_a_failed_attempt(
+    address: str, names: dict[str, str]
+) -> None:
     async with operator(address, names) as broker:
         for number in range(3):
             await put(broker, names["inbox"], inbox_json(number=number))

@@ -267,7 +267,9 @@ def close_consumer_connection(node: RabbitNode) -> None:
             node.ctl("close_connection", line.split("\t")[0], "maintenance")
 
 
-async def test_cancelled_handler_requeues_message_without_counting_a_try(address: str, names: dict[str, str]) -> None:
+async def test_cancelled_handler_requeues_message_without_counting_a_failed_attempt(
+    address: str, names: dict[str, str]
+) -> None:
     async with operator(address, names) as broker:
         await put(broker, names["inbox"], inbox_json())
         async with connect(address) as queues:
@@ -292,7 +294,7 @@ async def test_closing_consumer_requeues_prefetched_messages(address: str, names
         assert sorted(orjson.loads(message.body)["number"] for message in remaining) == [1, 2, 3, 4]
 
 
-async def test_broker_outage_neither_stops_script_nor_counts_as_a_try(
+async def test_broker_outage_neither_stops_consumer_script_nor_counts_as_a_failed_attempt(
     tmp_path: Path, names: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mtaq.client.consumption._RETRY_DELAY_S", 0)
@@ -408,7 +410,7 @@ async def test_message_content_and_email_accessors_read_and_update_json(address:
             _ = message.content
 
 
-def test_broker_address_comes_from_variable_then_file_then_default(
+def test_client_reads_broker_address_from_environment_then_secret_file_then_default(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.delenv("MTAQ_RABBITMQ_ADDRESS", raising=False)
@@ -421,7 +423,7 @@ def test_broker_address_comes_from_variable_then_file_then_default(
 
 
 @pytest.mark.rabbitmq
-async def test_consuming_locked_queue_raises_the_broker_error(rabbitmq: RabbitNode) -> None:
+async def test_consuming_exclusive_queue_of_another_connection_raises_resource_locked(rabbitmq: RabbitNode) -> None:
     """The queue must not be reported as missing."""
     async with aiormq.connect(rabbitmq.address) as owner:
         declared = await (await owner.channel()).queue_declare(exclusive=True)

@@ -193,7 +193,7 @@ async def test_parsed_webhook_posts_one_flat_object_per_message(relay, service, 
 
 
 @pytest.mark.parametrize("status", [0, 302, 401, 500])
-async def test_webhook_failure_or_redirect_keeps_message_without_counting_a_try(
+async def test_webhook_failure_or_redirect_keeps_message_without_counting_a_failed_attempt(
     relay: ScriptQueues, service: WebService, tmp_path: Path, status: int
 ) -> None:
     service.status = lambda _messages: status

@@ -95,7 +95,7 @@ async def test_stopping_script_requeues_prefetched_messages_after_its_last_ack(
     assert settled[settled.index("ack") :].count("requeue") > 0
 
 
-async def test_consumer_blocks_once_unconfirmed_forwards_fill_the_byte_window(
+async def test_consumer_script_gets_no_more_messages_while_unconfirmed_forwards_exceed_byte_limit(
     embedded: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(forwarding, "MAX_WINDOW_BYTES", 50_000)
@@ -173,7 +173,7 @@ async def test_exception_or_requeue_in_handler_cancels_pending_forward(embedded:
         await assert_empty(broker, names["outbox"])
 
 
-async def test_copies_published_on_repeated_tries_are_recognized_as_duplicates(
+async def test_copies_republished_by_retrying_consumer_script_are_recognized_as_duplicates(
     embedded: str, names: dict[str, str]
 ) -> None:
     """Changes between tries do not make a new message; a different recipient or original does."""
@@ -217,7 +217,7 @@ async def test_large_messages_temporarily_reduce_consumer_prefetch(
         assert {orjson.loads(copy.body)["n"] for copy in await take(broker, names["outbox"], 40)} == set(range(40))
 
 
-async def test_consumer_with_unconfirmed_forwards_waits_to_accumulate_messages(
+async def test_consumer_script_waits_for_a_batch_of_messages_while_its_forwards_are_unconfirmed(
     embedded: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefetch, "LINGER_S", 3600)
@@ -237,7 +237,7 @@ async def test_consumer_with_unconfirmed_forwards_waits_to_accumulate_messages(
 
 
 @pytest.mark.parametrize("stops", [False, True])
-async def test_wait_to_accumulate_messages_ends_on_timeout_or_stop(
+async def test_consumer_script_stops_waiting_for_a_batch_of_messages_on_timeout_or_stop(
     embedded: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch, stops: bool
 ) -> None:
     if stops:

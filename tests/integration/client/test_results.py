@@ -48,7 +48,7 @@ async def test_delivery_result_exposes_typed_fields_and_custom_properties(addres
             assert result.message["results"][-1] == REJECTED
 
 
-async def test_results_consumer_derives_states_and_dead_letters_non_result_message(
+async def test_results_consumer_reports_delivered_deferred_or_failed_and_dead_letters_other_json(
     address: str, names: dict[str, str]
 ) -> None:
 

@@ -159,7 +159,9 @@ async def test_message_that_crashes_script_is_dead_lettered_within_ten_restarts(
         on_rabbitmq("quorum", "blocking", "queues.stop_on_signals()"),
     ],
 )
-async def test_sigterm_on_last_attempt_clears_crash_count_of_message(request, tmp_path, kind, style, setup):
+async def test_sigterm_during_processing_resets_count_of_script_crashes_blamed_on_message(
+    request, tmp_path, kind, style, setup
+):
     async with open_queues(request, tmp_path, kind) as queues:
         await put(queues, mail(1, hang=1000), {CRASHES_HEADER: MAX_CRASHES - 1})
         async with running(queues, style, setup) as process, asyncio.timeout(MAX_WAIT_S):
@@ -199,6 +201,7 @@ async def test_script_that_exits_after_each_message_dead_letters_nothing(request
 
 
 async def test_script_that_acks_in_groups_is_not_stalled_by_crash_isolation(request, tmp_path, monkeypatch):
+    """Crash isolation hands out messages one at a time, to find the one that crashes the script."""
     monkeypatch.setattr(isolation, "MAX_WAIT_S", 0.05)
     async with open_queues(request, tmp_path, "embedded") as queues:
         for number in range(3):

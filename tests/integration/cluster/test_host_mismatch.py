@@ -56,7 +56,7 @@ def test_processes_with_different_database_or_store_are_reported_in_log_and_doct
         assert ["deliver on two" in error.text for error in errors] == [True, True]
 
 
-def test_no_peer_mismatch_for_separate_queues_or_unknown_database_id() -> None:
+def test_config_mismatch_is_not_reported_between_hosts_with_separate_queues_or_unknown_database() -> None:
     """Relays with their own queues may share a broker, and an outage proves nothing."""
     own = Peer("one", "deliver", "inbox", "outbox", database="a", store="a")
     assert own.mismatched_keys(own._replace(store="b")) == ["storage-address"]

@@ -269,7 +269,7 @@ def test_killing_a_host_duplicates_only_transactions_in_progress(cluster: Cluste
 async def test_host_cut_off_from_database_sends_quota_heartbeats_through_broker(
     cluster: Cluster, rabbitmq: RabbitNode
 ) -> None:
-    """The heartbeats keep its share of each quota reserved."""
+    """The heartbeats keep the host's share of each cluster-wide sender quota reserved."""
     host, bodies = cluster.hosts[1], []
     broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     await broker.start()

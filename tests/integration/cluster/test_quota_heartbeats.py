@@ -50,6 +50,7 @@ async def skip_ten_minutes(host, link):
 
 
 async def test_host_cut_off_from_database_keeps_its_quota_share_through_heartbeats(cluster):
+    """Each host has a share of every cluster-wide sender quota, which it loses if it seems dead."""
     (connected, cut_off), links = cluster
     links[1].cut()
     assert await count_accepted(cut_off) == 7
@@ -61,7 +62,7 @@ async def test_host_cut_off_from_database_keeps_its_quota_share_through_heartbea
         assert await count_accepted(connected) == 15
 
 
-async def test_quota_share_of_dead_host_goes_to_surviving_host(cluster):
+async def test_sender_quota_share_of_dead_host_goes_to_surviving_host(cluster):
     (connected, _), links = cluster
     await skip_ten_minutes(connected, links[0])
     await sync(connected)
@@ -69,7 +70,7 @@ async def test_quota_share_of_dead_host_goes_to_surviving_host(cluster):
         assert await count_accepted(connected) == 30
 
 
-async def test_host_with_expired_quota_share_accepts_nothing_until_it_syncs(cluster):
+async def test_host_whose_share_of_sender_quota_expired_accepts_no_mail_until_database_is_back(cluster):
     (connected, cut_off), links = cluster
     cut_off._heartbeats.contact_at -= SHARE_TTL_S
     links[1].cut()

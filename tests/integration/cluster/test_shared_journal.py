@@ -221,7 +221,8 @@ STALLED = Script(stall=frozenset({"content"}))
 
 
 @pytest.mark.compiled
-async def test_after_host_kill_only_message_past_final_dot_is_resent_and_logged_uncertain(cluster):
+async def test_after_host_kill_only_message_awaiting_reply_to_final_dot_is_sent_twice(cluster):
+    """The second delivery is logged as ``delivery.uncertain``: a possible duplicate."""
     cluster.mx.scripts = [Script(close_after=frozenset({"content"})), STALLED, Script()]
     dying, survivor = await cluster.add("a", delivery_connections_per_site=1), await cluster.add("b")
     await dying.deliver("sent")
@@ -236,7 +237,7 @@ async def test_after_host_kill_only_message_past_final_dot_is_resent_and_logged_
     assert await survivor.local.list_entries(since=0, after=None, limit=1) == []
 
 
-async def test_delivery_killed_before_data_is_not_logged_as_uncertain(cluster):
+async def test_delivery_killed_before_data_is_not_logged_as_possible_duplicate(cluster):
     cluster.mx.scripts = [Script(stall=frozenset({"RCPT"})), Script()]
     dying, survivor = await cluster.add("a"), await cluster.add("b")
     dying.consume("bob")
@@ -246,7 +247,7 @@ async def test_delivery_killed_before_data_is_not_logged_as_uncertain(cluster):
     assert (cluster.received, survivor.uncertain) == ({"bob": 1}, [])
 
 
-async def test_every_recipient_of_interrupted_transaction_is_logged_as_uncertain(cluster):
+async def test_every_recipient_of_interrupted_transaction_is_logged_as_possible_duplicate(cluster):
     cluster.mx.scripts = [STALLED, Script()]
     dying, survivor = await cluster.add("a", delivery_max_recipients=3), await cluster.add("b")
     names = ["x", "yy", "zzz"]
@@ -289,7 +290,7 @@ async def test_redelivered_message_waits_while_another_live_host_is_sending_it(c
     assert (len(owner.harness.queues.stored["success"]), dict(other.harness.queues.stored)) == (1, {})
 
 
-async def test_transaction_interrupted_by_shutdown_is_logged_as_uncertain_by_next_host(cluster):
+async def test_transaction_interrupted_by_shutdown_is_logged_as_possible_duplicate_by_next_host(cluster):
     cluster.mx.scripts = [STALLED, Script()]
     owner, other = await cluster.add("a"), await cluster.add("b")
     owner.consume("bob")
@@ -299,7 +300,7 @@ async def test_transaction_interrupted_by_shutdown_is_logged_as_uncertain_by_nex
     assert other.uncertain == [("bob", "interrupted")]
 
 
-async def test_unsent_message_is_released_when_broker_takes_it_back(cluster):
+async def test_delivery_stuck_before_greeting_is_requeued_when_its_amqp_channel_closes(cluster):
     cluster.mx.scripts = [Script(stall=frozenset({"banner"}))]
     consumed = (await cluster.add("a")).consume("bob")
     await until(lambda: cluster.mx.dialogs)
@@ -308,8 +309,8 @@ async def test_unsent_message_is_released_when_broker_takes_it_back(cluster):
 
 
 @pytest.mark.parametrize("script", [Script(), Script(replies={"RCPT": b"450 4.2.0 later\r\n"})])
-async def test_duplicate_without_redelivered_flag_is_neither_sent_nor_retried(cluster, script):
-    """A first delivery skips the lookup, so only the conditional write can stop it."""
+async def test_shared_journal_stops_duplicate_that_lacks_the_redelivered_flag(cluster, script):
+    """Only redeliveries are looked up in the journal, so only the conditional write can stop this one."""
     cluster.mx.scripts = [Script(), script]
     first, second = await cluster.add("a"), await cluster.add("b")
     await first.deliver("bob", headers=FLAGGED)
@@ -318,7 +319,7 @@ async def test_duplicate_without_redelivered_flag_is_neither_sent_nor_retried(cl
 
 
 @pytest.mark.compiled
-async def test_journal_conflict_for_one_recipient_does_not_affect_others_in_transaction(cluster):
+async def test_recipient_already_delivered_by_another_host_does_not_affect_others_in_transaction(cluster):
     first, second = await cluster.add("a"), await cluster.add("b", delivery_max_recipients=3)
     await first.deliver("yy")
     await asyncio.gather(*map(second.deliver, ("x", "yy", "zzz")))
@@ -328,7 +329,7 @@ async def test_journal_conflict_for_one_recipient_does_not_affect_others_in_tran
 
 
 @pytest.mark.compiled
-async def test_message_restarted_after_journal_conflict_keeps_its_idempotency_key(cluster):
+async def test_message_is_not_blocked_by_its_own_idempotency_key_after_shared_journal_conflict(cluster):
     """Without a ``message-id``, nothing else distinguishes it from a duplicate."""
     first, second = await cluster.add("a"), await cluster.add("b")
     message = outbox_json(idempotency_key="order-1")
@@ -364,14 +365,14 @@ async def test_identical_messages_without_id_are_each_sent_once_after_host_kill(
     assert cluster.received == {"bob": 4}
 
 
-async def test_identical_redeliveries_without_id_are_sent_and_logged_as_uncertain(cluster):
+async def test_identical_redeliveries_without_id_are_sent_and_logged_as_possible_duplicates(cluster):
     host = await cluster.add("a")
     for _ in range(2):
         await host.deliver("bob", publish_id="", redelivered=True)
     assert (cluster.received, host.uncertain) == ({"bob": 2}, [("bob", "elsewhere")])
 
 
-async def test_original_without_id_is_logged_as_uncertain_if_its_redelivery_was_sent_first(cluster):
+async def test_message_without_id_is_logged_as_possible_duplicate_if_its_redelivery_was_sent_first(cluster):
     unaware, other = await cluster.add("a"), await cluster.add("b")
     await other.deliver("bob", publish_id="", redelivered=True)
     await unaware.deliver("bob", publish_id="")
@@ -381,7 +382,7 @@ async def test_original_without_id_is_logged_as_uncertain_if_its_redelivery_was_
     assert (cluster.received["twice"], other.uncertain) == (2, [])
 
 
-async def test_redelivery_postponed_for_live_owner_keeps_its_idempotency_key(cluster):
+async def test_redelivery_keeps_its_idempotency_key_while_waiting_for_host_that_is_sending_it(cluster):
     owner, other = await cluster.add("a"), await cluster.add("b")
     other.harness.service._resources.sleep = lambda seconds: asyncio.sleep(0)
     headers = {**FLAGGED, OWNER_HEADER: "key:00:11"}
@@ -416,7 +417,7 @@ async def test_mail_flows_during_database_outage_and_journal_is_uploaded_afterwa
     assert host.uncertain == other.uncertain == []
 
 
-async def test_redeliveries_are_logged_as_uncertain_if_host_died_during_database_outage(cluster):
+async def test_redeliveries_are_logged_as_possible_duplicates_if_host_died_during_database_outage(cluster):
     host, _ = await cluster.add("a"), await cluster.add("witness")
     await host.cut_off()
     await host.deliver("bob")
@@ -428,7 +429,7 @@ async def test_redeliveries_are_logged_as_uncertain_if_host_died_during_database
     assert replacement.uncertain == [("bob", "elsewhere")]
 
 
-async def test_host_without_database_logs_redeliveries_as_uncertain(cluster):
+async def test_host_without_database_logs_redeliveries_as_possible_duplicates(cluster):
     host, other = await cluster.add("a"), await cluster.add("b")
     await other.deliver("bob")
     await host.cut_off()
@@ -481,7 +482,7 @@ async def test_restarted_host_uploads_journal_entries_from_database_outage(clust
     assert cluster.received == {"bob": 1}
 
 
-async def test_redelivery_after_database_restart_is_uncertain_unless_a_host_stayed_up(postgresql, tmp_path):
+async def test_redelivery_after_database_restart_is_possible_duplicate_unless_a_host_stayed_up(postgresql, tmp_path):
     """A surviving host would have heard if any other host had delivered mail during the outage."""
     with postgres.running_server() as server:
         async with running_cluster(server.create_database(), tmp_path) as cluster:
@@ -535,7 +536,7 @@ async def test_local_journal_from_before_upgrade_is_honoured_by_every_host(clust
     ]
 
 
-async def test_redeliveries_are_logged_as_uncertain_while_a_peer_uses_only_local_journal(cluster, tmp_path):
+async def test_redeliveries_are_logged_as_possible_duplicates_while_another_host_uses_local_journal(cluster, tmp_path):
     old = PeerInstances(tmp_path, cluster.broadcast)
     cluster.listeners.append(old.handle_announcement)
     await cluster.add("a")
@@ -550,7 +551,9 @@ async def test_redeliveries_are_logged_as_uncertain_while_a_peer_uses_only_local
     assert later.uncertain == [("during", "elsewhere")]
 
 
-async def test_peers_from_before_upgrade_cause_uncertainty_only_during_upgrade_window(cluster, tmp_path, monkeypatch):
+async def test_hosts_on_old_release_cause_possible_duplicate_warnings_only_shortly_after_upgrade(
+    cluster, tmp_path, monkeypatch
+):
     marker = tmp_path / "a" / "neighbours"
     marker.parent.mkdir()
     marker.touch()
@@ -581,7 +584,7 @@ async def test_concurrent_deliveries_batch_journal_writes_and_make_no_reads(clus
     assert all("mtaq_journal_write" in sql for sql in journal_statements)
 
 
-async def test_prune_deletes_expired_journal_rows_and_gaps(cluster, monkeypatch):
+async def test_pruning_shared_journal_deletes_expired_deliveries_and_outage_records(cluster, monkeypatch):
     table = JournalTable(cluster.database, 1)
     await cluster.database.query(
         """INSERT INTO mtaq_journal SELECT md5(state || days)::uuid, 1, now() - days * interval '1 day', 1,

@@ -78,7 +78,7 @@ def test_mail_is_rerouted_to_host_that_owns_its_source_ip(cluster: Cluster) -> N
     assert {line["attempt"] for line in cluster.events("delivery.delivered")} == {1}
 
 
-def test_mail_waits_for_offline_source_ip_until_it_moves_or_is_forgotten(cluster: Cluster) -> None:
+def test_mail_for_source_ip_of_offline_host_waits_until_ip_is_moved_or_removed(cluster: Cluster) -> None:
     a, b = cluster.hosts
     moving_ip, retired_ip = b.ips
     assert a.command("pool", "add", "both", a.ips[0], f"{moving_ip}=1000").returncode == 0
@@ -140,7 +140,7 @@ def test_pool_mail_queued_for_killed_host_is_sent_by_surviving_host(cluster: Clu
 
 
 @pytest.mark.long
-def test_missing_host_queue_is_reported_when_declaring_is_disabled(cluster: Cluster) -> None:
+def test_missing_queue_for_mail_rerouted_to_a_host_is_reported_when_declaring_is_off(cluster: Cluster) -> None:
     a, b = cluster.hosts
     assert a.command("source", "set", b.ips[0], "b.example.org").returncode == 0
     b.options["rabbitmq-declare"] = "false"

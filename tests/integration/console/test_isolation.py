@@ -40,7 +40,7 @@ def create_token(api: httpx2.Client, name: str, scope: str) -> dict[str, str]:
     return headers
 
 
-def test_privileged_message_properties_need_inject_scope_not_send_scope(api: httpx2.Client) -> None:
+def test_api_token_needs_inject_scope_to_set_privileged_properties_such_as_smarthost(api: httpx2.Client) -> None:
     send, inject = create_token(api, "narrow", "send"), create_token(api, "wide", "inject")
     privileged: dict[str, Any] = {
         "smarthost": "relay.example.com", "ips": ["192.0.2.1"], "queues": {"results": "x"}, "message-id": "x",

@@ -81,7 +81,7 @@ def test_site_page_shows_how_much_of_daily_ip_warm_up_quota_is_used(relay: Conso
     assert shares[source] == 0.25
 
 
-def test_pausing_a_site_is_marked_on_its_own_and_the_dashboard_charts_only(relay: ConsoleStack) -> None:
+def test_site_pause_is_marked_on_dashboard_chart_and_that_sites_chart_but_not_on_others(relay: ConsoleStack) -> None:
     relay.send("ann@example.com", "ben@city.example")
     wait_until(lambda: limits(relay, SITE) and limits(relay, "mail.city.example"), "both sites to be known")
     relay.api_post("pauses", site=SITE, reason="a look")

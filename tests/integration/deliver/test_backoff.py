@@ -58,7 +58,7 @@ def test_smtp_replies_are_classified_as_rate_or_concurrency_limits(line: str, ex
     assert classify_overload(parse_result(line)) == expected
 
 
-def test_early_retry_delay_doubles_then_follows_normal_schedule():
+def test_rate_limited_mail_is_retried_after_short_doubling_delays_then_on_normal_schedule():
     """A message's own retry schedule, or a matching response pattern, disables early retries."""
     message = OutboxMessage(properties={}, envelope="", recipient="bob@example.com", content=b"")
 
@@ -117,7 +117,7 @@ async def test_connection_limit_drops_after_overload_reply_and_recovers_graduall
 
 
 @pytest.mark.parametrize("shared_limit", [False, True])
-async def test_backoff_counts_connections_of_other_processes_unless_throttle_spans_sites(shared_limit: bool):
+async def test_connection_backoff_counts_other_processes_unless_limit_is_shared_by_several_sites(shared_limit: bool):
     async with relay() as (harness, mx):
         mx.scripts = [Script(replies={"MAIL": f"{CONCURRENCY}\r\n".encode()})]
         throttle = Throttle(scope=Scope(), limits=Limits(connections=20), one_for_sites=shared_limit, created_at=START)

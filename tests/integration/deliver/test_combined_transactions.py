@@ -224,7 +224,9 @@ async def test_recipients_get_separate_transactions_after_repeated_deferrals():
     ("reply", "expected"),
     [(b"451 4.3.0 local delivery problem\r\n", [1, 1, 1]), (b"451 4.7.1 greylisted\r\n", [3])],
 )
-async def test_retries_are_sent_separately_if_one_mailbox_may_have_caused_deferral(reply: bytes, expected: list[int]):
+async def test_deferred_recipients_are_retried_separately_if_one_mailbox_may_have_caused_deferral(
+    reply: bytes, expected: list[int]
+):
     async with relay(Script(replies={"content": [reply, OK["content"]]})) as (harness, mx):
         assert codes(await deliver(harness, copies(3))) == [451] * 3
         harness.clock.forward(3600)
@@ -299,7 +301,7 @@ async def test_rate_limit_counts_each_recipient_of_a_transaction():
         assert len(harness.queues.stored["outbox"]) == 5
 
 
-async def test_delivery_waits_to_combine_copies_but_sends_single_recipient_mail_at_once(
+async def test_delivery_waits_for_more_recipients_of_a_message_but_sends_single_recipient_mail_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ):
     for name in ("MIN_GAP_S", "MAX_GAP_S", "MAX_LINGER_S"):

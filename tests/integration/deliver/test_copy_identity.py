@@ -47,6 +47,7 @@ async def deliver_again(harness, stored, **headers):
 @pytest.mark.parametrize("amqp_id", [new_amqp_id(), "mtaq-copy-1", "order-1", ""])
 @pytest.mark.parametrize("mime", [MIME, {"subject": "Hello {$name}", "text": "Hello"}])
 async def test_copy_id_is_unchanged_by_delay_dead_lettering_and_retry(amqp_id, mime):
+    """The copy ID identifies one recipient's copy of a message in logs and results."""
     async with relay(DEFER) as (harness, mx):
         delayed = format_time(harness.clock().replace(year=2026, month=1, day=3))
         await harness.deliver(MAIL | {"mime": mime, "data": {"name": "Bob"}, "delayed": delayed}, publish_id=amqp_id)
@@ -86,7 +87,7 @@ async def test_different_messages_sharing_one_amqp_id_are_each_delivered_once(am
         assert len({stored.json["copy-id"] for stored in harness.queues.stored["results"]}) == len(copies)
 
 
-async def test_journal_detects_received_message_that_was_forwarded_twice():
+async def test_inbound_message_forwarded_to_outbox_twice_is_delivered_once():
     amqp_id = format_amqp_id(new_copy_id(), compute_checksum(MAIL), step=RECEIVED_STEP)
     async with relay() as (harness, mx):
         for _ in range(2):
@@ -95,7 +96,7 @@ async def test_journal_detects_received_message_that_was_forwarded_twice():
         assert len(mx.mail) == 1
 
 
-async def test_message_repeated_under_publisher_chosen_amqp_id_is_delivered_again():
+async def test_message_published_twice_with_same_custom_amqp_message_id_is_delivered_twice():
     async with relay() as (harness, mx):
         for _ in range(2):
             await harness.deliver(MAIL, publish_id="nightly-report")
@@ -103,7 +104,7 @@ async def test_message_repeated_under_publisher_chosen_amqp_id_is_delivered_agai
 
 
 @pytest.mark.parametrize("reply", [DEFER, REJECT])
-async def test_retry_or_bounce_published_by_two_duplicates_is_sent_once(reply):
+async def test_processing_a_message_twice_after_crash_sends_its_retry_or_bounce_only_once(reply):
     amqp_id = new_amqp_id()
     async with relay(reply) as (harness, mx):
         for stamp in ("first", "second"):
@@ -128,7 +129,7 @@ async def test_redelivered_message_without_amqp_id_republishes_identical_result(
 
 
 @pytest.mark.parametrize("replies", [(REJECT,), ()], ids=["failed", "delivered"])
-async def test_importing_a_message_retries_it_only_if_it_had_failed(replies):
+async def test_reimported_message_is_sent_again_only_if_its_earlier_delivery_failed(replies):
     amqp_id = new_amqp_id()
     async with relay(*replies) as (harness, mx):
         await harness.deliver(MAIL, publish_id=amqp_id)

@@ -457,7 +457,7 @@ async def test_source_ips_in_message_override_default_ips():
         assert [mail.client_ip for mail in mx.mail] == ["127.0.0.9", "127.0.0.8"]
 
 
-async def test_unbindable_source_ip_mapped_from_inbound_connection_falls_back_to_default():
+async def test_delivery_uses_default_source_ip_if_ip_that_received_the_message_cannot_be_bound():
     mapped = {"ips": ["198.51.100.1"], "connection": {"local-ip": "198.51.100.1"}}
     async with relay(smtp_default_ips=("127.0.0.8",)) as (harness, mx):
         await harness.deliver(outbox_json(**mapped))
@@ -618,7 +618,7 @@ async def test_421_on_new_connection_defers_message():
     assert (result["state"], result["code"]) == ("mailfrom", 421)
 
 
-async def test_idle_connection_is_closed_for_another_source_ip_at_site_limit():
+async def test_idle_connection_is_closed_to_make_room_for_another_source_ip_at_connection_limit():
     """One source IP must not starve the others."""
     async with relay(delivery_connections_per_site=1, delivery_idle=600) as (harness, mx):
         await harness.deliver(outbox_json(ips=["127.0.0.8"]))

@@ -224,7 +224,7 @@ async def test_response_pattern_ignores_and_logs_invalid_property_changes(proper
         assert len(delivery.lines.of("delivery.unchanged")) == 1
 
 
-async def test_other_source_response_pattern_retries_from_another_ip_in_same_attempt():
+async def test_response_pattern_can_retry_rejected_mail_from_another_source_ip_in_same_attempt():
     rejecting = Script(replies={"RCPT": b"550 5.7.1 your address is listed\r\n"})
     async with SinkRelay(rejecting, Script()) as (delivery, mx):
         pattern = ResponsePattern(**RULE_DEFAULTS, position=1, reply=ReplyPattern(text="listed"), action="other-source")

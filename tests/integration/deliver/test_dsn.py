@@ -143,7 +143,7 @@ async def test_no_bounce_for_null_or_invalid_sender_or_when_not_requested(messag
         assert "notice" not in harness.result("failure")
 
 
-async def test_no_bounce_without_dsn_queue_unless_message_names_one():
+async def test_bounce_is_generated_only_if_configuration_or_message_names_a_dsn_queue():
     async with relay(Script(replies=NO_USER), dsn=None) as (harness, _):
         await harness.deliver(outbox_json())
         assert harness.queues.stored["dsn"] == []

@@ -274,7 +274,7 @@ def test_one_click_unsubscribe_post_suppresses_recipient_for_that_list_only(oper
         wait_for_step(operator, operator.inject(recipient, **properties), "Attempt 1: delivered")
 
 
-def test_restricted_sender_can_use_the_link_and_transcripts_mask_the_token(operator):
+def test_restricted_api_token_can_send_unsubscribe_link_and_transcript_masks_return_path(operator):
     token = operator.run("token", "make", "shop", "--scope", "send").split()[-1]
     operator.post("sender-permissions", token="shop", allowed_senders=["shop@example.org"])
     headers, recipient = {"Authorization": f"Bearer {token}"}, "customer@example.com"
@@ -380,7 +380,7 @@ def test_guide_docker_recipe_handles_unsubscribe_complaint_and_bounce_of_stored_
         project.down()
 
 
-def test_unverified_report_is_linked_on_another_host_with_feedback_off(tmp_path, postgresql):
+def test_bounce_without_feedback_token_is_linked_to_original_message_by_another_host(tmp_path, postgresql):
     """The message is scheduled, comes from another program, and has a secret that must not reach any file."""
     sink, address = Sink(tmp_path), f"embedded://{tmp_path}/queue"
     options = {"database_address": postgresql.create_database(), "rabbitmq_reports": "reports"}

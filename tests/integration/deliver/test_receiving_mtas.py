@@ -140,7 +140,7 @@ def strip_trailing_newlines(content: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("body", BODIES)
-async def test_content_arrives_byte_for_byte_at_real_servers(peer: Peer, body: str) -> None:
+async def test_delivered_content_arrives_byte_for_byte_at_postfix_and_haraka(peer: Peer, body: str) -> None:
     async with sending_to(peer.port) as sender:
         result = await sender.send(body, BODIES[body])
     assert outcome(result) == ("message", "accepted", 250)
@@ -158,7 +158,7 @@ async def test_delivery_uses_starttls_and_reports_negotiated_cipher(peer: Peer) 
     assert "from out.test (" in trace_headers
 
 
-async def test_content_arrives_unchanged_without_starttls(peer: Peer) -> None:
+async def test_delivered_content_arrives_unchanged_without_starttls(peer: Peer) -> None:
     async with sending_to(peer.port, delivery_security="optional") as sender:
         result = await sender.send("no-tls", BODIES["dots"])
     assert outcome(result) == ("message", "accepted", 250)
@@ -178,7 +178,9 @@ async def test_smtputf8_addresses_and_headers_are_delivered(peer: Peer) -> None:
 
 
 @pytest.mark.parametrize("envelope_sender", ["", LONGEST_ADDRESS, '"a b"@example.org'])
-async def test_null_longest_and_quoted_envelope_senders_are_accepted(peer: Peer, envelope_sender: str) -> None:
+async def test_real_mtas_accept_delivery_from_null_maximum_length_or_quoted_envelope_sender(
+    peer: Peer, envelope_sender: str
+) -> None:
     async with sending_to(peer.port) as sender:
         result = await sender.send("path", BODIES["plain"], envelope=envelope_sender)
     assert outcome(result) == ("message", "accepted", 250)
@@ -277,7 +279,7 @@ async def test_postfix_success_dsn_contains_forwarded_envid_and_orcpt(postfix: P
 
 
 @postfix_only
-async def test_nul_byte_rejection_by_postfix_is_reported_at_message_stage(postfix: PostfixReceiver) -> None:
+async def test_postfix_rejection_of_nul_byte_is_reported_as_failure_after_data(postfix: PostfixReceiver) -> None:
     async with sending_to(postfix.port) as sender:
         result = await sender.send("nul", b"\r\na\x00b\r\n")
     assert outcome(result) == ("message", "error", 550)

@@ -170,7 +170,7 @@ async def test_duplicate_retry_message_is_sent_only_once():
         assert len(harness.lines.of("delivery.duplicate")) == 1
 
 
-async def test_redelivery_during_active_delivery_waits_and_is_not_sent():
+async def test_broker_redelivery_of_message_being_sent_waits_and_is_not_sent_again():
     async with relay() as (harness, mx):
         mx.gate.clear()
         first = harness.queues.dispatch(outbox_json(), publish_id="m1")
@@ -236,7 +236,7 @@ async def test_redelivered_header_from_script_triggers_duplicate_check():
         assert len(mx.mail) == 1
 
 
-async def test_duplicate_is_detected_when_original_arrives_after_flagged_copy():
+async def test_duplicate_is_detected_when_original_arrives_after_copy_marked_as_redelivered():
     """After a broker crash, two publishes of one message can arrive in either order."""
     async with relay() as (harness, mx):
         await harness.deliver(outbox_json(), publish_id="m1", headers={"redelivered": True})
@@ -245,7 +245,7 @@ async def test_duplicate_is_detected_when_original_arrives_after_flagged_copy():
         assert len(harness.lines.of("delivery.duplicate")) == 1
 
 
-async def test_message_claimed_by_another_worker_is_postponed_with_same_id():
+async def test_message_locked_by_another_worker_is_postponed_with_same_id():
     async with relay() as (harness, mx):
         try_claim, harness.claims.try_claim = harness.claims.try_claim, lambda key: False
         assert await harness.deliver(outbox_json(), publish_id="m1", headers={"traceparent": "t"}) == "ack"
@@ -261,7 +261,7 @@ async def test_message_claimed_by_another_worker_is_postponed_with_same_id():
         assert len(mx.mail) == 1
 
 
-async def test_message_without_id_waits_for_claim_instead_of_being_postponed():
+async def test_message_without_id_waits_for_other_workers_lock_instead_of_being_postponed():
     """If it were postponed or requeued, it could be mistaken for the other worker's message and never be sent."""
     async with relay() as (harness, mx):
         try_claim, harness.claims.try_claim = harness.claims.try_claim, lambda key: False
@@ -274,7 +274,7 @@ async def test_message_without_id_waits_for_claim_instead_of_being_postponed():
         assert len(mx.mail) == 1
 
 
-async def test_waiting_for_claim_ends_when_broker_connection_is_lost():
+async def test_worker_stops_waiting_for_message_lock_when_broker_connection_is_lost():
     """The broker redelivers the message, so each reconnect would otherwise add another waiter."""
     async with relay() as (harness, _):
         harness.claims.try_claim = lambda key: False
@@ -510,7 +510,7 @@ async def test_scheduled_message_is_dead_lettered_if_outbox_rejects_delayed_copy
         assert mx.dialogs == []
 
 
-async def test_message_claimed_by_another_worker_is_requeued_if_postponing_fails():
+async def test_message_locked_by_another_worker_is_requeued_if_postponing_fails():
     async with relay() as (harness, _):
         harness.claims.try_claim = lambda key: False
         harness.queues.missing = {"outbox"}
@@ -546,7 +546,9 @@ async def test_nxdomain_and_null_mx_fail_but_dns_timeout_defers(answer, queue, e
         ({"envelope": ""}, {}, "success"),
     ],
 )
-async def test_invalid_envelope_address_gives_failure_result_per_validation_setting(properties, option_changes, queue):
+async def test_malformed_sender_or_recipient_fails_delivery_according_to_strict_or_loose_validation(
+    properties, option_changes, queue
+):
     async with relay(**option_changes) as (harness, _):
         await harness.deliver(outbox_json(**properties))
         result = harness.result(queue)
@@ -634,7 +636,9 @@ async def test_unexpected_exception_while_recording_outcome_requeues_after_pause
 
 
 @pytest.mark.parametrize(("stage", "outcome"), [("RCPT", "not-sent"), ("content", "unknown")])
-async def test_redelivery_is_logged_as_uncertain_only_if_crash_followed_content(stage: str, outcome: str):
+async def test_redelivery_is_logged_as_possible_duplicate_only_if_content_was_sent_before_crash(
+    stage: str, outcome: str
+):
     count = REDELIVERED.labels(outcome)
     before = count._value.get()
     async with relay(Script(stall=frozenset({stage})), Script()) as (crashed, mx):
@@ -652,7 +656,7 @@ async def test_redelivery_is_logged_as_uncertain_only_if_crash_followed_content(
 @pytest.mark.parametrize(
     ("peer_may_have_sent", "was_here", "reasons"), [(True, False, ["elsewhere"]), (True, True, []), (False, False, [])]
 )
-async def test_redelivery_is_logged_as_uncertain_if_another_instance_may_have_sent_it(
+async def test_redelivery_is_logged_as_possible_duplicate_if_another_instance_may_have_sent_it(
     peer_may_have_sent: bool, was_here: bool, reasons: list[str]
 ):
     """Journals are not shared. A single instance must not raise this warning on every restart."""
@@ -669,7 +673,7 @@ async def test_redelivery_is_logged_as_uncertain_if_another_instance_may_have_se
         assert [line["reason"] for line in harness.lines.of("delivery.uncertain")] == reasons
 
 
-async def test_redelivery_with_journaled_outcome_is_not_logged_as_uncertain():
+async def test_redelivery_with_journaled_outcome_is_not_logged_as_possible_duplicate():
     async with relay() as (harness, mx):
         await harness.deliver(outbox_json(), publish_id="m1")
         harness.claims.sending |= set(harness.journal.entries)
@@ -789,7 +793,7 @@ async def test_oversized_result_is_published_without_content_and_extracted_field
         assert harness.slept == []
 
 
-async def test_original_is_dead_lettered_as_delivered_if_result_cannot_fit_broker_limit():
+async def test_delivered_message_is_dead_lettered_with_note_if_its_result_exceeds_broker_size_limit():
     async with relay() as (harness, mx):
         message = outbox_json(large="x" * 5000)
         harness.queues.max_bytes = len(orjson.dumps(message))
@@ -824,7 +828,7 @@ async def test_long_message_id_is_truncated_in_amqp_correlation_id_but_not_in_js
         assert stored.json["message-id"] == "ü" * 200
 
 
-async def test_keepmime_keeps_content_in_result():
+async def test_keepmime_property_keeps_message_content_in_delivery_result():
     async with relay() as (harness, _):
         await harness.deliver(outbox_json(keepmime=True))
         assert harness.queues.stored["success"][0].json["mime"] == outbox_json()["mime"]

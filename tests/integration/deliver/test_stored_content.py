@@ -68,7 +68,7 @@ async def test_stored_message_is_delivered_with_header_from_json_and_exact_body(
         assert result.json["extracted"]["subject"] == "large"
 
 
-async def test_keepmime_keeps_store_key_in_result(tmp_path: Path):
+async def test_keepmime_property_keeps_message_store_key_in_delivery_result(tmp_path: Path):
     async with relay(tmp_path) as (harness, _, store):
         message = await store_message(store, keepmime=True)
         assert await harness.deliver(message) == "ack"

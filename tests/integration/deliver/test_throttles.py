@@ -262,7 +262,7 @@ async def test_throttled_busy_and_dead_domains_do_not_block_healthy_ones(tmp_pat
 
 
 @pytest.mark.real_startup
-async def test_unhealthy_domains_cost_healthy_ones_bounded_memory_and_time(
+async def test_backlog_for_unhealthy_domains_uses_bounded_memory_while_other_mail_is_delivered(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With ``--long``, healthy domains must also be less than 20% slower than when they are alone."""
@@ -320,7 +320,7 @@ def override(domain: str, port: int) -> DnsOverride:
     return DnsOverride(created_at=NOW, domain=domain, hosts=(OverrideHost("127.0.0.1", port),))
 
 
-async def test_source_ip_follows_ips_pool_or_default_and_sets_ehlo_name(tmp_path: Path) -> None:
+async def test_source_ip_comes_from_message_or_pool_or_default_and_determines_ehlo_name(tmp_path: Path) -> None:
     """``ips`` takes precedence over ``pool``, and pool members are chosen by weight."""
     pool = Pool(created_at=NOW, name="bulk", members=(PoolMember("127.0.0.4", 3), PoolMember("127.0.0.5", 1)))
     names = [Source(ip=f"127.0.0.{n}", ehlo_name=f"out{n}.test", created_at=NOW) for n in range(2, 10)]

@@ -247,7 +247,7 @@ def test_mail_for_local_address_goes_to_local_queue(project):
 
 
 @pytest.mark.parametrize(("domain", "status"), [("example.com", "delivered"), ("paused.example", "held")])
-def test_console_shows_content_of_trial_mode_mail_and_of_queued_stored_mail(project, domain, status):
+def test_console_shows_content_of_mail_delivered_in_trial_mode_and_of_queued_large_mail(project, domain, status):
     project.send(f"reader@{domain}", b"https://example.org/reset\r\n" + (b"x" * 76 + b"\r\n") * 20_000)
     request = project.log_in()
 

@@ -437,7 +437,9 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return name
 
 
-async def test_python_hook_methods_decide_per_stage_and_missing_method_accepts(harness: Harness, module: str) -> None:
+async def test_python_hook_calls_one_method_per_smtp_stage_and_accepts_if_method_is_missing(
+    harness: Harness, module: str
+) -> None:
     hook = harness.hook(f"python://{module}:Rules")
     assert hook.points == {"sender", "recipient"}
     assert await hook.sender(SENDER) == accept()
@@ -565,7 +567,7 @@ async def test_sanitize_html_keeps_remote_images_only_at_relaxed_level(
     assert ("x.example" in decision.message["mime"]) == kept
 
 
-async def test_registry_returns_none_when_no_hook_or_pipeline_is_configured(harness: Harness) -> None:
+async def test_hook_registry_returns_none_when_no_hook_or_pipeline_is_configured(harness: Harness) -> None:
     assert harness.hooks.hook(None, timeout_s=1) is None
     assert harness.hooks.pipeline((), timeout_s=1) is None
 

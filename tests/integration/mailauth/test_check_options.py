@@ -108,7 +108,9 @@ def test_local_mail_gets_authentication_results_header_and_forged_one_is_removed
     assert [next(iter(item)) for item in message["checks"]] == ["spf", "dkim", "dmarc", "arc", "iprev"]
 
 
-def test_nonlocal_mail_has_check_results_only_in_json_and_forged_header_is_removed(relay: CheckingRelay) -> None:
+def test_relayed_mail_loses_forged_authentication_results_and_has_check_results_only_in_json(
+    relay: CheckingRelay,
+) -> None:
     assert send_message(relay, AUTHORIZED_IP, FORGED % b"relay.test" + CONTENT).startswith("250")
     message = take_message(relay, "inbox")
     assert header_names(message)[:2] == ["Received", "From"]

@@ -104,13 +104,13 @@ async def test_dangling_cname_returns_status_of_its_target(server: DnsServer, re
 # Spoofed and irrelevant responses.
 
 
-async def test_response_from_wrong_source_port_is_ignored(server: DnsServer) -> None:
+async def test_dns_response_from_wrong_source_port_is_ignored(server: DnsServer) -> None:
     server.zones["a.test"] = ANSWER
     server.elsewhere.add("a.test")
     assert (await lookup(server)).records == ("127.0.0.9",)
 
 
-async def test_forged_truncated_response_does_not_trigger_tcp_retry(server: DnsServer) -> None:
+async def test_forged_truncated_dns_response_does_not_trigger_tcp_retry(server: DnsServer) -> None:
     def forged_then_genuine(query: bytes) -> Sequence[bytes]:
         other_id = bytes([query[0] ^ 1]) + header(query, 0, flags=0x8380)[1:]
         other_question = header(query, 0, flags=0x8380).replace(b"\x01a\x04test", b"\x01b\x04test")
@@ -122,12 +122,12 @@ async def test_forged_truncated_response_does_not_trigger_tcp_retry(server: DnsS
     assert [query.transport for query in server.queries] == ["udp"]
 
 
-async def test_echoed_query_is_not_accepted_as_response(server: DnsServer) -> None:
+async def test_echoed_dns_query_is_not_accepted_as_response(server: DnsServer) -> None:
     server.wire["a.test"] = lambda query: [query, header(query) + record(POINTER, A, ADDRESS)]
     assert (await lookup(server)).records == ("127.0.0.9",)
 
 
-async def test_records_for_other_names_and_in_additional_section_are_ignored(server: DnsServer) -> None:
+async def test_dns_records_for_other_names_and_in_additional_section_are_ignored(server: DnsServer) -> None:
     other = b"\x05other\x04test\0"
     server.wire["a.test"] = lambda query: [
         header(query, 1, additional=1) + record(other, A, ADDRESS) + record(POINTER, A, ADDRESS)
@@ -138,7 +138,7 @@ async def test_records_for_other_names_and_in_additional_section_are_ignored(ser
     assert (await resolver.lookup(DnsQuery("other.test", "A"))).records == ("127.0.0.1",)
 
 
-async def test_records_of_non_internet_class_are_ignored(server: DnsServer) -> None:
+async def test_dns_records_of_non_internet_class_are_ignored(server: DnsServer) -> None:
     chaos = POINTER + struct.pack("!HHIH", TXT, 3, 300, 3) + b"\x02hi"
     server.wire["a.test"] = lambda query: [header(query) + chaos]
     assert (await lookup(server, kind="TXT")).records == ()
@@ -172,7 +172,7 @@ async def test_dns_cache_is_bounded_in_bytes(server: DnsServer, monkeypatch: pyt
     assert {query.name for query in server.queries} == {"a0.test"}
 
 
-async def test_response_with_thousands_of_records_is_rejected_over_udp_and_tcp(server: DnsServer) -> None:
+async def test_dns_response_with_thousands_of_records_is_rejected_over_udp_and_tcp(server: DnsServer) -> None:
     records = b"".join(record(POINTER, A, bytes([127, 0, number // 250, number % 250])) for number in range(4000))
     server.wire["a.test"] = lambda query: [header(query, 4000) + records]
     assert (await lookup(server)).status is DnsStatus.FAILED
@@ -183,7 +183,7 @@ async def test_response_with_thousands_of_records_is_rejected_over_udp_and_tcp(s
     assert "too many records" in answer.reason
 
 
-async def test_response_with_wrong_record_count_is_rejected(server: DnsServer) -> None:
+async def test_dns_response_with_wrong_record_count_is_rejected(server: DnsServer) -> None:
     server.wire["more.test"] = lambda query: [header(query, 400) + record(POINTER, A, ADDRESS)]
     server.wire["fewer.test"] = lambda query: [header(query, 0) + record(POINTER, A, ADDRESS)]
     for name in ("more.test", "fewer.test"):
@@ -193,7 +193,7 @@ async def test_response_with_wrong_record_count_is_rejected(server: DnsServer) -
 # TCP.
 
 
-async def test_truncated_lookup_fails_when_server_refuses_tcp(server: DnsServer) -> None:
+async def test_truncated_dns_lookup_fails_when_server_refuses_tcp(server: DnsServer) -> None:
     server.zones["a.test"] = ANSWER
     server.truncated.add("a.test")
     server.refuse_tcp()
@@ -201,7 +201,7 @@ async def test_truncated_lookup_fails_when_server_refuses_tcp(server: DnsServer)
 
 
 @pytest.mark.parametrize("tcp_fault", ["stalls", "cut"])
-async def test_lookup_fails_when_tcp_response_stalls_or_is_cut_off(server: DnsServer, tcp_fault: str) -> None:
+async def test_dns_lookup_fails_when_tcp_response_stalls_or_is_cut_off(server: DnsServer, tcp_fault: str) -> None:
     server.zones["a.test"] = ANSWER
     server.truncated.add("a.test")
     server.tcp = tcp_fault
@@ -229,7 +229,7 @@ async def test_next_nameserver_is_queried_after_tcp_failure(server: DnsServer) -
         lambda wire: wire + b"more",
     ],
 )
-async def test_mismatched_or_malformed_tcp_response_is_rejected(
+async def test_mismatched_or_malformed_dns_response_over_tcp_is_rejected(
     server: DnsServer, corrupt: Callable[[bytes], bytes]
 ) -> None:
     def truncated_then_corrupted(query: bytes) -> Sequence[bytes]:
@@ -242,7 +242,7 @@ async def test_mismatched_or_malformed_tcp_response_is_rejected(
     assert server.queries[-1].transport == "tcp"
 
 
-async def test_truncation_flag_on_tcp_response_causes_no_further_query(server: DnsServer) -> None:
+async def test_truncation_flag_on_dns_response_over_tcp_causes_no_further_query(server: DnsServer) -> None:
     server.wire["a.test"] = lambda query: [header(query, flags=0x8380) + record(POINTER, A, ADDRESS)]
     await lookup(server)
     assert [query.transport for query in server.queries] == ["udp", "tcp"]
@@ -268,12 +268,12 @@ MALFORMED: dict[str, Callable[[bytes], bytes]] = {
 
 
 @pytest.mark.parametrize("kind", MALFORMED)
-async def test_malformed_datagram_is_ignored_and_later_valid_response_is_used(server: DnsServer, kind: str) -> None:
+async def test_malformed_dns_datagram_is_ignored_and_later_valid_response_is_used(server: DnsServer, kind: str) -> None:
     server.wire["a.test"] = lambda query: [MALFORMED[kind](query), header(query) + record(POINTER, A, ADDRESS)]
     assert (await lookup(server)).records == ("127.0.0.9",)
 
 
-async def test_randomly_corrupted_responses_never_raise(busy_server: DnsServer) -> None:
+async def test_randomly_corrupted_dns_responses_never_raise(busy_server: DnsServer) -> None:
     rng = random.Random(2026)
 
     def mutated(query: bytes) -> Sequence[bytes]:
@@ -308,7 +308,7 @@ def _full_answer(query: bytes) -> dns.message.Message:
 # Timeouts.
 
 
-async def test_flood_of_unanswered_queries_does_not_block_other_lookups(
+async def test_flood_of_unanswered_dns_queries_does_not_block_other_lookups(
     busy_server: DnsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mtaq.dns.resolver.CONTENDED_TIMEOUT_S", 0.05)
@@ -324,7 +324,7 @@ async def test_flood_of_unanswered_queries_does_not_block_other_lookups(
         task.cancel()
 
 
-async def test_bounded_lookup_fails_unanswered_query_at_its_deadline(server: DnsServer) -> None:
+async def test_dns_lookup_with_deadline_fails_only_the_unanswered_query(server: DnsServer) -> None:
     server.zones |= {"silent.test": "SILENT", "a.test": ANSWER}
     resolver = make_resolver(server)
     check = resolver.bounded_lookup(timeout_s=3)
@@ -342,7 +342,7 @@ async def test_closed_nameserver_port_fails_lookup_unless_another_server_answers
         assert answer.status is (DnsStatus.RECORDS if server.address in servers else DnsStatus.FAILED)
 
 
-async def test_lookups_beyond_pending_query_limit_fail_immediately(
+async def test_dns_lookups_beyond_pending_query_limit_fail_immediately(
     server: DnsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mtaq.dns.answers.MAX_PENDING_QUERIES", 3)

@@ -135,7 +135,7 @@ def test_stream_read_can_time_out_or_be_cancelled_without_losing_data(run: Calla
     run(main())
 
 
-def test_wait_idle_returns_on_wakeup_input_or_deadline(run: Callable[[Any], Any]) -> None:
+def test_idle_tcp_stream_stops_waiting_on_wakeup_incoming_data_or_deadline(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         loop, may_send = asyncio.get_running_loop(), asyncio.Event()
 
@@ -215,7 +215,7 @@ def test_stream_applies_backpressure_to_fast_sender(run: Callable[[Any], Any]) -
     run(main())
 
 
-def test_drain_blocks_until_peer_reads(run: Callable[[Any], Any]) -> None:
+def test_stream_drain_blocks_until_peer_reads(run: Callable[[Any], Any]) -> None:
     async def main() -> None:
         proceed = asyncio.Event()
         received: list[int] = []
@@ -595,7 +595,7 @@ def http_get(host: str, port: int, path: str) -> bytes:
             return file.read()
 
 
-def test_monitor_server_prints_no_traceback_when_client_resets_connection(capfd: pytest.CaptureFixture[str]) -> None:
+def test_metrics_server_prints_no_traceback_when_client_resets_connection(capfd: pytest.CaptureFixture[str]) -> None:
     started, proceed = threading.Event(), threading.Event()
 
     def slow_page() -> MonitorResponse:
@@ -617,7 +617,7 @@ def test_monitor_server_prints_no_traceback_when_client_resets_connection(capfd:
     assert capfd.readouterr().err == ""
 
 
-def test_monitor_server_returns_500_without_traceback_when_page_fails(capfd: pytest.CaptureFixture[str]) -> None:
+def test_metrics_server_returns_500_without_traceback_when_page_fails(capfd: pytest.CaptureFixture[str]) -> None:
     """This happens when a worker exits and its metrics file disappears while ``/metrics`` is being rendered."""
 
     def missing_page() -> MonitorResponse:
@@ -629,13 +629,13 @@ def test_monitor_server_returns_500_without_traceback_when_page_fails(capfd: pyt
     assert capfd.readouterr().err == ""
 
 
-def test_monitor_server_listens_on_ipv6() -> None:
+def test_metrics_server_listens_on_ipv6() -> None:
     monitor = MonitorServer("::1", 0, {"/live": lambda: MonitorResponse(200, "text/plain", b"alive")})
     assert http_get("::1", monitor.port, "/live").endswith(b"alive")
     monitor.close()
 
 
-def test_monitor_server_error_names_port_in_use() -> None:
+def test_metrics_server_error_names_port_in_use() -> None:
     with socket.socket() as occupied:
         occupied.bind(("127.0.0.1", 0))
         occupied.listen()

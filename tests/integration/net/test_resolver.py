@@ -106,14 +106,14 @@ async def test_dns_referral_is_transient_error_not_missing_records(server: DnsSe
         await make_resolver(server).resolve_mx("a.test")
 
 
-async def test_unanswered_query_is_sent_configured_number_of_times(server: DnsServer) -> None:
+async def test_unanswered_dns_query_is_sent_configured_number_of_times(server: DnsServer) -> None:
     server.zones["a.test"] = "SILENT"
     with pytest.raises(ResolverTimeout):
         await make_resolver(server, attempts=3, interval_s=0.05).resolve_mx("a.test")
     assert server.count("a.test", "MX") == 3
 
 
-async def test_overall_timeout_limits_query_retries(server: DnsServer) -> None:
+async def test_overall_timeout_limits_dns_query_retries(server: DnsServer) -> None:
     server.zones["a.test"] = "SILENT"
     with pytest.raises(ResolverTimeout):
         await make_resolver(server, attempts=100, interval_s=0.1, timeout_s=0.15).resolve_mx("a.test")
@@ -137,14 +137,14 @@ async def test_rotation_spreads_queries_evenly_across_nameservers(server: DnsSer
         assert len(server.queries) == len(other.queries) == 5
 
 
-async def test_truncated_udp_response_is_retried_over_tcp(server: DnsServer) -> None:
+async def test_truncated_dns_udp_response_is_retried_over_tcp(server: DnsServer) -> None:
     server.zones["big.test"] = {"A": [f"127.0.1.{n}" for n in range(200)]}
     server.truncated.add("big.test")
     assert len(await make_resolver(server).addresses("big.test")) == 200
     assert ("big.test", "A", "tcp") in server.queries
 
 
-async def test_responses_with_wrong_id_or_question_are_ignored(server: DnsServer) -> None:
+async def test_dns_responses_with_wrong_id_or_question_are_ignored(server: DnsServer) -> None:
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
     server.forged.add("a.test")
     assert await make_resolver(server).addresses("a.test") == ["127.0.0.9"]
@@ -169,7 +169,7 @@ async def test_cname_loop_is_transient_error(server: DnsServer) -> None:
         await make_resolver(server).resolve_mx("a.test")
 
 
-async def test_addresses_are_normalized_with_ipv6_first(server: DnsServer) -> None:
+async def test_resolved_addresses_are_normalized_with_ipv6_first(server: DnsServer) -> None:
     """IPv6 is written as in RFC 5952, and an IPv4-mapped address counts as IPv4."""
     server.zones["a.test"] = {"A": ["127.0.0.9"], "AAAA": ["2001:DB8:0:0::1", "::ffff:127.0.0.8"]}
     assert await make_resolver(server).addresses("a.test") == ["2001:db8::1", "127.0.0.8", "127.0.0.9"]
@@ -195,7 +195,7 @@ async def test_invalid_domain_name_raises_no_such_domain_without_query(server: D
     assert not server.queries
 
 
-async def test_answers_are_cached_for_their_ttl(server: DnsServer) -> None:
+async def test_dns_answers_are_cached_for_their_ttl(server: DnsServer) -> None:
     server.zones["a.test"] = {"MX": [[5, "mx.test"]]}
     server.ttl_s = 100
     clock = Clock()
@@ -209,7 +209,7 @@ async def test_answers_are_cached_for_their_ttl(server: DnsServer) -> None:
     assert server.count("a.test", "MX") == 2
 
 
-async def test_cache_ttl_is_clamped_between_min_ttl_and_one_day(server: DnsServer) -> None:
+async def test_dns_cache_ttl_is_clamped_between_min_ttl_and_one_day(server: DnsServer) -> None:
     server.zones["a.test"] = {"MX": [[5, "mx.test"]]}
     for ttl_s, kept_s in ((0, 60), (10_000_000, 86_400)):
         server.ttl_s = ttl_s
@@ -271,7 +271,7 @@ async def test_servfail_is_cached_for_a_few_seconds(server: DnsServer) -> None:
     assert await resolver.resolve_mx("a.test")
 
 
-async def test_concurrent_identical_lookups_share_one_query(server: DnsServer) -> None:
+async def test_concurrent_identical_dns_lookups_share_one_query(server: DnsServer) -> None:
     """Cancelling one caller does not affect the others."""
     server.zones["a.test"] = {"MX": [[5, "mx.test"]]}
     server.gate.clear()
@@ -286,7 +286,7 @@ async def test_concurrent_identical_lookups_share_one_query(server: DnsServer) -
     assert server.count("a.test", "MX") == 1
 
 
-async def test_capacity_limits_queries_in_flight(server: DnsServer) -> None:
+async def test_resolver_limits_number_of_concurrent_dns_queries(server: DnsServer) -> None:
     server.gate.clear()
     resolver = make_resolver(server, capacity=3, interval_s=5)
     waiting = [asyncio.create_task(resolver.reverse(f"192.0.2.{number}")) for number in range(10)]
@@ -336,7 +336,7 @@ RECORD_CASES = [
 
 
 @pytest.mark.parametrize(("kind", "published", "records"), RECORD_CASES)
-async def test_lookup_returns_each_record_type_as_plain_python_values(
+async def test_dns_lookup_returns_each_record_type_as_plain_python_values(
     server: DnsServer, kind: RecordType, published: Any, records: Any
 ) -> None:
     """Names are lowercased, and the root name is an empty string."""
@@ -364,12 +364,12 @@ async def test_lookup_distinguishes_nodata_nxdomain_and_failure_without_raising(
 
 
 @pytest.mark.parametrize("name", ["", ".", "a..test", ".a.test", "x" * 64 + ".test", "bücher.test", "a\ud800.test"])
-async def test_lookup_of_invalid_name_returns_no_name_without_query(server: DnsServer, name: str) -> None:
+async def test_dns_lookup_of_invalid_name_returns_nxdomain_without_query(server: DnsServer, name: str) -> None:
     assert (await make_resolver(server).lookup(DnsQuery(name, "TXT"))).status is DnsStatus.NO_NAME
     assert not server.queries
 
 
-async def test_raw_lookup_ignores_hosts_file(server: DnsServer, tmp_path: Path) -> None:
+async def test_dns_record_lookup_ignores_hosts_file(server: DnsServer, tmp_path: Path) -> None:
     """Sender authentication must not trust a local table."""
     hosts = tmp_path / "hosts"
     hosts.write_text("127.0.0.7 sink.test\n")
@@ -381,7 +381,9 @@ async def test_raw_lookup_ignores_hosts_file(server: DnsServer, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("failure", ["SERVFAIL", "REFUSED", "SILENT"])
-async def test_stale_answer_is_served_for_five_minutes_while_nameservers_fail(server: DnsServer, failure: str) -> None:
+async def test_stale_dns_answer_is_served_for_five_minutes_while_nameservers_fail(
+    server: DnsServer, failure: str
+) -> None:
     server.zones["a.test"] = {"TXT": ["v=spf1 -all"]}
     server.ttl_s = 10
     clock = Clock()
@@ -423,7 +425,7 @@ async def test_stale_answer_is_replaced_once_nameserver_recovers(server: DnsServ
     assert (await resolver.lookup(query)).records == ("127.0.0.8",)
 
 
-async def test_stale_answer_is_served_while_slow_refresh_continues_in_background(
+async def test_stale_dns_answer_is_served_while_slow_refresh_continues_in_background(
     server: DnsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mtaq.dns.answers.SERVE_STALE_AFTER_S", 0.01)
@@ -471,7 +473,7 @@ async def test_answer_with_zero_ttl_is_neither_cached_nor_served_stale(server: D
 # DNSSEC.
 
 
-async def test_answer_is_secure_only_with_ad_bit_from_trusted_resolver(server: DnsServer) -> None:
+async def test_dns_answer_is_dnssec_secure_only_with_ad_bit_from_trusted_resolver(server: DnsServer) -> None:
     server.zones |= {"a.test": {"A": ["127.0.0.9"]}, "b.test": "NXDOMAIN", "c.test": {"A": ["127.0.0.9"]}}
     server.secure |= {"a.test", "b.test"}
     for trust_ad, expected in ((True, [True, True, False]), (False, [False] * 3)):
@@ -481,13 +483,13 @@ async def test_answer_is_secure_only_with_ad_bit_from_trusted_resolver(server: D
         assert bool(server.flags & dns.flags.AD) is trust_ad
 
 
-async def test_unsolicited_ad_bit_is_ignored_without_trust_ad(server: DnsServer) -> None:
+async def test_dnssec_ad_bit_is_ignored_unless_resolver_is_trusted(server: DnsServer) -> None:
     server.wire["a.test"] = lambda query: [query[:2] + b"\x81\xa3" + query[4:]]  # AD bit and NXDOMAIN
     answer = await make_resolver(server).lookup(DnsQuery("a.test", "A"))
     assert (answer.status, answer.secure) == (DnsStatus.NO_NAME, False)
 
 
-async def test_cname_chain_is_secure_only_if_every_answer_is_secure(server: DnsServer) -> None:
+async def test_cname_chain_is_dnssec_secure_only_if_every_answer_is_secure(server: DnsServer) -> None:
     server.follows_aliases = False
     server.zones |= {"a.test": {"CNAME": ["b.test"]}, "b.test": {"A": ["127.0.0.9"]}}
     for secure, expected in (({"a.test"}, False), ({"b.test"}, False), ({"a.test", "b.test"}, True)):
@@ -520,7 +522,7 @@ async def test_mx_and_address_results_report_dnssec_status(server: DnsServer, tm
 # Metrics.
 
 
-async def test_metrics_count_queries_cache_hits_stale_answers_and_truncation(server: DnsServer) -> None:
+async def test_dns_metrics_count_queries_cache_hits_stale_answers_and_truncation(server: DnsServer) -> None:
     server.zones |= {"a.test": {"A": ["127.0.0.9"]}, "b.test": "SERVFAIL"}
     server.truncated.add("a.test")
     before = dns_metrics()
@@ -590,7 +592,7 @@ def no_free_file_descriptors() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-async def test_query_waits_for_free_file_descriptor(server: DnsServer) -> None:
+async def test_dns_query_waits_for_free_file_descriptor(server: DnsServer) -> None:
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
     resolver = Resolver(ResolverOptions(nameservers=(server.address,)))
     with no_free_file_descriptors():
@@ -609,7 +611,9 @@ async def test_descriptor_shortage_raises_out_of_files_instead_of_dns_timeout(
     assert server.queries == []
 
 
-async def test_response_that_arrived_in_time_is_used_when_event_loop_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dns_response_that_arrived_in_time_is_not_a_timeout_when_event_loop_was_blocked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     create_socket, wait_ready = exchange._create_socket, exchange._wait_ready
 
     def slow_socket(*arguments: Any) -> socket.socket:

@@ -98,7 +98,7 @@ def submit(port: int, *recipients: str) -> None:
         assert wire.data(CONTENT).startswith("250")
 
 
-async def test_port_adds_its_tags_and_a_journal_recipient_with_notify_never(server: InboundServer) -> None:
+async def test_smtp_port_can_tag_mail_and_add_archive_recipient_with_notify_never(server: InboundServer) -> None:
     await asyncio.to_thread(submit, server.other_port, "grace@example.com", "bob@example.net")
     found = {message["recipient"]: message for message in await asyncio.to_thread(received, server.address, 3)}
     assert set(found) == {"grace@example.com", "bob@example.net", "journal@archive.example.com"}
@@ -108,6 +108,7 @@ async def test_port_adds_its_tags_and_a_journal_recipient_with_notify_never(serv
 
 
 async def test_journal_queue_receives_copy_of_every_inbox_message(server: InboundServer) -> None:
+    """This queue is for archiving, like ``always_bcc``; it is unrelated to the delivery journal."""
     await asyncio.to_thread(submit, server.relay.port, "grace@good.test", "bob@address.test")
     inbox = await asyncio.to_thread(received, server.address, 2)
     journal = await asyncio.to_thread(received, server.address, 2, "journal")

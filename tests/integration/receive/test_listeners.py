@@ -71,6 +71,6 @@ def test_plus_address_matches_local_mailbox_and_unknown_mailbox_gets_5_1_1(relay
     assert run_mtaq(relay, "local", "test", "support+billing@example.com") == 0
 
 
-def test_relay_client_may_send_to_unlisted_mailbox_in_local_domain(relay: Relay, internal_port: int) -> None:
+def test_client_allowed_to_relay_may_send_to_unlisted_mailbox_in_local_domain(relay: Relay, internal_port: int) -> None:
     with smtplib.SMTP(INTERNAL_IP, internal_port, timeout=MAX_WAIT_S) as client:
         assert client.sendmail("ada@example.net", ["ann@example.com"], "Subject: x\r\n\r\nhi\r\n") == {}

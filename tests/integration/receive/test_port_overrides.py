@@ -183,7 +183,7 @@ def test_x_mq_headers_are_applied_on_submission_port_but_not_on_mx_port(
     assert [message["hostname"] for message in (from_mx, user)] == [EXCHANGER, SUBMISSION]
 
 
-def test_per_port_smtp_range_rejects_other_clients_and_lets_members_relay(
+def test_per_port_ip_allowlist_lets_listed_clients_relay_and_rejects_others(
     instance: Instance, inbox: Iterator[dict[str, Any]]
 ) -> None:
     """The range comes from ``MTAQ_SMTP_RANGE__<port>``, which overrides the configuration file."""

@@ -145,7 +145,7 @@ class RawClient:
 
 
 @pytest.mark.parametrize("case", cases("proxy/proxy"), ids=lambda case: str(case["id"]))
-def test_valid_proxy_header_sets_json_addresses_and_invalid_one_closes_connection(
+def test_valid_proxy_header_sets_client_address_in_inbox_json_and_invalid_one_disconnects(
     open_relay: tuple[ProxiedRelay, Inbox], case: dict[str, Any]
 ) -> None:
     target, inbox = open_relay
@@ -222,8 +222,10 @@ def test_proxy_header_from_untrusted_client_is_an_unknown_command(
         assert "proxy" not in found
 
 
-def test_smtp_range_applies_to_proxied_client_not_to_proxy(relay: tuple[ProxiedRelay, Inbox]) -> None:
-    """The proxy's own LOCAL connections, such as health checks, are accepted."""
+def test_ip_allowlist_checks_client_address_from_proxy_header_not_address_of_proxy(
+    relay: tuple[ProxiedRelay, Inbox],
+) -> None:
+    """The allowlist is ``smtp-range``. The proxy's own LOCAL connections, such as health checks, are accepted."""
     target, inbox = relay
     with RawClient(target.port, V1.replace(b"127.0.0.3", b"127.0.0.9")) as client:
         assert client.reply() == "554"

@@ -274,8 +274,8 @@ def test_invalid_x_mq_envelope_header_is_rejected_without_echoing_its_value(serv
     assert server.drain_inbox() == []
 
 
-def test_probe_sender_cannot_send_content_with_data_or_bdat(server: SmtpServer) -> None:
-    """The null sender is not treated as a probe."""
+def test_address_verification_sender_cannot_send_content_with_data_or_bdat(server: SmtpServer) -> None:
+    """The null sender is not treated as an address verification probe."""
     with server.session() as wire:
         assert wire.say(f"MAIL FROM:<{PROBE.upper()}>").startswith("250")
         assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
@@ -315,7 +315,7 @@ def test_message_with_ten_thousand_received_headers_is_rejected_as_loop(server: 
 
 
 @pytest.mark.parametrize("name", ["Subject", "To", "X-Field", "Content-Type"])
-def test_one_megabyte_header_is_accepted_only_if_folded_and_not_x_mq(server: SmtpServer, name: str) -> None:
+def test_one_megabyte_header_is_rejected_if_unfolded_or_an_x_mq_control_header(server: SmtpServer, name: str) -> None:
     folded = f"{name}: start".encode() + b"\r\n aaaa@example.com," * 50_000 + b"\r\n"
     with server.session() as wire:
         assert send(wire, folded + CONTENT).startswith("250")

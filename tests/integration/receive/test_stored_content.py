@@ -99,7 +99,7 @@ def test_large_message_is_stored_intact_via_data_and_bdat(relay: Relay, client: 
     assert consume_message(relay)[1].endswith(b"\r\n\r\nhello\r\n")
 
 
-def test_missing_blank_line_is_inserted_in_stored_content(relay: Relay, client: Client):
+def test_missing_blank_line_after_headers_is_inserted_when_large_message_is_stored(relay: Relay, client: Client):
     assert client.data(b"Subject: large\r\n" + LINE * 8000).startswith("250")
     properties, content = consume_message(relay)
     assert properties["mime-header"].endswith("Subject: large\r\n\r\n")

@@ -73,13 +73,13 @@ async def test_refresh_token_is_shared_when_postgresql_user_owns_no_tables(token
     await check_workers_share_the_token(tokens, login, restricted_address)
 
 
-async def test_newly_configured_refresh_token_replaces_stored_one(tokens, login, address):
+async def test_newly_configured_oauth2_refresh_token_replaces_stored_one(tokens, login, address):
     await start_worker(login, address).get()
     tokens.refresh_token = "after-a-new-login"
     assert tokens.is_valid(await start_worker(replace(login, refresh_token="after-a-new-login"), address).get())
 
 
-async def test_stored_refresh_token_is_retried_after_rejection(tokens, login, address):
+async def test_stored_oauth2_refresh_token_is_tried_again_after_invalid_grant_error(tokens, login, address):
     await start_worker(login, address).get()
     now = 0.0
     worker = start_worker(login, address, now=lambda: now)
@@ -91,7 +91,7 @@ async def test_stored_refresh_token_is_retried_after_rejection(tokens, login, ad
     assert tokens.is_valid(await worker.get())
 
 
-async def test_refresh_token_is_saved_once_database_recovers(tokens, login, tmp_path):
+async def test_oauth2_refresh_token_is_saved_once_database_recovers(tokens, login, tmp_path):
     now, problems, address = 0.0, [], f"sqlite:///{tmp_path}/later/rules.db"
     worker = start_worker(login, address, now=lambda: now, on_unsaved=problems.append)
     assert tokens.is_valid(await worker.get())
@@ -103,7 +103,7 @@ async def test_refresh_token_is_saved_once_database_recovers(tokens, login, tmp_
     assert tokens.is_valid(await start_worker(login, address).get())
 
 
-def test_token_refresh_lease_of_dead_process_expires(login, address):
+def test_oauth2_token_refresh_lock_held_by_dead_process_expires(login, address):
     now = utc_now()
     store = RefreshTokenStore(address, lambda: now)
     assert store.try_lease(login) is not None
@@ -112,7 +112,7 @@ def test_token_refresh_lease_of_dead_process_expires(login, address):
     assert store.try_lease(login) is not None
 
 
-async def test_token_client_falls_back_to_basic_auth_and_keeps_using_it(tokens, login):
+async def test_oauth2_client_falls_back_to_basic_auth_and_keeps_using_it(tokens, login):
     tokens.requires_basic_auth, tokens.client_secret, tokens.lifetime_s = True, "with: a+space%", 0
     worker = start_worker(replace(login, client_secret=tokens.client_secret))
     assert await worker.get() != await worker.get()

@@ -84,7 +84,7 @@ async def test_route_precedence_is_explicit_route_then_dns_override_then_tag_the
             assert harness.result("retry")["status"] == "4.3.5"
 
 
-async def test_route_matches_mx_site_and_resolves_mx_only_when_needed():
+async def test_route_can_match_on_mx_hostname_and_looks_up_mx_only_when_needed():
     async with FakeMx() as default, FakeMx() as hosted, FakeMx() as named:
         harness = DeliveryHarness(options=options(smarthost=f"127.0.0.1:{default.port}"))
         harness.resolver.add("hosted.test", (10, "a.mx.big.test", "127.0.0.1"), (20, "backup.test", "127.0.0.1"))
@@ -156,7 +156,9 @@ async def test_route_paused_by_operator_does_not_fail_over() -> None:
         assert len(mx.mail) == 1
 
 
-async def test_rejected_smarthost_password_pauses_route_until_probe_resume_or_reload(provider: ProviderSink) -> None:
+async def test_rejected_smarthost_password_pauses_route_until_next_login_attempt_resume_or_reload(
+    provider: ProviderSink,
+) -> None:
     async with world_for(provider, smarthost_password="old-password") as harness:
         await asyncio.gather(*(harness.deliver(outbox_json(security=level)) for level in ("required", "verified") * 5))
         await harness.deliver(outbox_json())

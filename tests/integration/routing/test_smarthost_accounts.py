@@ -87,7 +87,7 @@ async def test_rejected_multi_recipient_message_is_submitted_to_smarthost_only_o
         assert sum(dialog.count("DATA") for dialog in host.mx.dialogs) == 1
 
 
-async def test_repeated_unknown_smarthost_rejection_pauses_route_instead_of_bouncing():
+async def test_repeated_unrecognized_smarthost_rejection_pauses_route_instead_of_bouncing():
     async with smarthost() as host:
         outcomes = [await host.send(UNKNOWN_REPLY, f"bounce-{n}@example.org") for n in range(MAX_STREAK + 2)]
         assert outcomes == ["failure"] * (MAX_STREAK - 1) + ["retry", "held", "held"]

@@ -42,7 +42,7 @@ def test_inbound_and_outbound_connection_limits_share_total_limit(start: Start) 
     assert receive.do("take", 1) == 0
 
 
-def test_total_and_per_direction_slot_limits_hold_under_contention(start: Start) -> None:
+def test_total_inbound_and_outbound_connection_limits_hold_under_contention(start: Start) -> None:
     caps = {"in": 50, "out": 75}
     workers = [(direction, start(100, direction, caps[direction])) for direction in ("in", "in", "out", "out")]
     assert [worker.do("take", 0) for _, worker in workers] == [0] * 4
@@ -57,7 +57,9 @@ def test_total_and_per_direction_slot_limits_hold_under_contention(start: Start)
 
 
 @pytest.mark.parametrize("killed", ["in", "out"])
-def test_killing_process_frees_its_total_direction_and_client_slots(start: Start, killed: str) -> None:
+def test_killed_process_stops_counting_toward_total_direction_and_per_client_connection_limits(
+    start: Start, killed: str
+) -> None:
     caps = {"in": 50, "out": 75}
     victim, survivor, other = start(100, killed, caps[killed]), start(100, killed, caps[killed]), start(100, "in", 50)
     assert victim.do("claim", "192.0.2.1", 30, 40) == 30
@@ -68,7 +70,7 @@ def test_killing_process_frees_its_total_direction_and_client_slots(start: Start
     assert survivor.do("take", 100) == (9 if killed == "in" else 14)
 
 
-def test_new_process_does_not_inherit_slots_of_killed_process(start: Start) -> None:
+def test_new_process_does_not_inherit_connection_slots_of_killed_process(start: Start) -> None:
     start(10, "in", 4).kill()
     first = start(10, "in", 4)
     assert first.do("take", 5) == 4
@@ -76,7 +78,7 @@ def test_new_process_does_not_inherit_slots_of_killed_process(start: Start) -> N
     assert start(10, "out", 9).do("take", 10) == 9
 
 
-def test_per_client_limit_holds_under_concurrent_claims_from_four_processes(start: Start) -> None:
+def test_per_client_connection_limit_holds_across_four_concurrent_processes(start: Start) -> None:
     workers = [start(100) for _ in range(4)]
     assert [worker.do("take", 0) for worker in workers] == [0] * 4
     for seed, worker in enumerate(workers):
@@ -84,7 +86,7 @@ def test_per_client_limit_holds_under_concurrent_claims_from_four_processes(star
     assert peak_concurrency(*(worker.result() for worker in workers)) == 5
 
 
-def test_per_client_limit_groups_ipv6_by_64_prefix_and_unmaps_ipv4(path: Path, start: Start) -> None:
+def test_per_client_connection_limit_groups_ipv6_by_64_prefix_and_unmaps_ipv4(path: Path, start: Start) -> None:
     slots = ConnectionSlots(path, 100)
     other_process = start(100)
     for held_by, same, different in (
@@ -102,7 +104,7 @@ def test_per_client_limit_groups_ipv6_by_64_prefix_and_unmaps_ipv4(path: Path, s
             slots.release(slot)
 
 
-def test_releasing_slot_frees_its_share_of_per_client_limit(path: Path) -> None:
+def test_releasing_connection_slot_frees_its_share_of_per_client_limit(path: Path) -> None:
     slots = ConnectionSlots(path, 10)
     first, second = slots.acquire(), slots.acquire()
     assert first is not None
@@ -116,7 +118,9 @@ def test_releasing_slot_frees_its_share_of_per_client_limit(path: Path) -> None:
     assert slots.claim(first, "192.0.2.1", 1)
 
 
-def test_frozen_process_holding_claim_lock_does_not_block_other_claims(path: Path, start: Start) -> None:
+def test_frozen_process_holding_lock_does_not_block_per_client_connection_limit_checks(
+    path: Path, start: Start
+) -> None:
     """The lock is waited for only briefly, and the limit is still enforced."""
     slots = ConnectionSlots(path, 10)
     blocker = start(10)
@@ -125,7 +129,7 @@ def test_frozen_process_holding_claim_lock_does_not_block_other_claims(path: Pat
     assert [slot is not None and slots.claim(slot, "192.0.2.1", 2) for slot in held] == [True, True, False]
 
 
-def test_acquire_on_full_slot_table_makes_one_syscall_per_process_not_per_slot(
+def test_checking_exhausted_connection_limit_makes_one_syscall_per_process_not_per_connection(
     path: Path, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert start(5000).do("take", 5000) == 5000
@@ -138,7 +142,7 @@ def test_acquire_on_full_slot_table_makes_one_syscall_per_process_not_per_slot(
     assert fcntl_spy.call_count == 1
 
 
-def test_slot_limits_hold_when_process_table_is_full(path: Path, start: Start) -> None:
+def test_connection_limits_hold_when_shared_table_of_processes_is_full(path: Path, start: Start) -> None:
     """Extra processes share the last table entry. Their slots are still freed when they die."""
     first = start(10)
     first.do("leave_no_seat")
@@ -152,21 +156,21 @@ def test_slot_limits_hold_when_process_table_is_full(path: Path, start: Start) -
     assert [slot is not None and slots.claim(slot, "192.0.2.1", 2) for slot in regained[:3]] == [True, True, False]
 
 
-def test_slot_file_is_owner_only_and_sparse(path: Path) -> None:
+def test_connection_slot_file_is_owner_only_and_sparse(path: Path) -> None:
     ConnectionSlots(path, 1000, limit=10).close()
     assert path.stat().st_size > MAX_SLOTS
     assert path.stat().st_blocks * 512 < 200_000
     assert path.stat().st_mode & 0o777 == 0o600
 
 
-def test_slot_file_creation_error_names_the_path(tmp_path: Path) -> None:
+def test_connection_slot_file_creation_error_names_the_path(tmp_path: Path) -> None:
     with pytest.raises(OSError, match=str(tmp_path)):
         ConnectionSlots(tmp_path, 10)
     with pytest.raises(OSError, match="/dev/full"):
         ConnectionSlots(Path("/dev/full"), 10)
 
 
-def test_per_site_slot_limit_is_shared_across_processes(path: Path, start: Start) -> None:
+def test_per_site_connection_limit_is_shared_across_processes(path: Path, start: Start) -> None:
     other_process = start(8)
     assert other_process.do("claim_for", "site mx.example.com", 3, 2) == 2
     slots = ConnectionSlots(path, 8)

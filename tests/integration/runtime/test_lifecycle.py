@@ -213,7 +213,7 @@ def test_client_over_connection_limit_gets_421_until_a_slot_is_free(tmp_path: Pa
         relay.cleanup()
 
 
-def test_client_outside_smtp_range_gets_554_and_is_disconnected(tmp_path: Path) -> None:
+def test_client_outside_ip_allowlist_gets_554_and_is_disconnected(tmp_path: Path) -> None:
     relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_threads=1, smtp_range="")
     try:
         relay.start()
@@ -257,7 +257,7 @@ def test_startup_fails_and_names_metrics_port_already_in_use(relay: Relay) -> No
     assert result.stderr.splitlines()[-1].startswith(f"mtaq: cannot listen on 127.0.0.1:{relay.metrics_port}: ")
 
 
-def test_worker_that_cannot_open_run_file_logs_path_without_traceback(relay: Relay) -> None:
+def test_worker_that_cannot_open_file_in_run_directory_logs_path_without_traceback(relay: Relay) -> None:
     (relay.directory / "instance" / "slots").mkdir(parents=True)
     relay.start()
     wait_until(lambda: len(relay.events("worker.died")) > 1, "the second try")

@@ -86,7 +86,7 @@ def without_hostname_check(trust: ssl.SSLContext) -> ssl.SSLContext:
     return trust
 
 
-def test_implicit_tls_port_disconnects_client_outside_range_before_handshake(
+def test_implicit_tls_port_disconnects_client_outside_ip_allowlist_before_handshake(
     programs: ExitStack, tmp_path: Path
 ) -> None:
     trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "both.pem"))

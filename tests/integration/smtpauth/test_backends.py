@@ -194,7 +194,7 @@ def account() -> Iterator[str]:
 class TestSystemUsers:
     """``users://``, against PAM and a temporary account."""
 
-    async def test_listed_or_matching_system_account_is_accepted(
+    async def test_pam_backend_accepts_system_account_listed_by_name_or_wildcard(
         self, account: str, authenticate: Authenticate
     ) -> None:
         assert await authenticate(f"users://root,{account}", account) is ACCEPTED

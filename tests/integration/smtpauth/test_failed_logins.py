@@ -104,7 +104,9 @@ def test_auth_program_inherits_only_standard_file_descriptors(start: Callable[..
     assert files["1"] == files["2"] == "/dev/null"
 
 
-def test_disconnecting_during_failed_login_frees_slot_and_still_counts_as_failure(start: Callable[..., Relay]) -> None:
+def test_disconnecting_during_failed_login_frees_connection_slot_and_still_counts_as_failure(
+    start: Callable[..., Relay],
+) -> None:
     relay = start(smtp_connections_in=2, smtp_connections_wait=30)
     for _ in range(2):
         clients = [open_tls_session(relay) for _ in range(2)]  # the second round waits for the slots of the first
@@ -173,7 +175,7 @@ def test_repeated_outdated_password_does_not_lock_out_other_users_on_same_ip(sta
     assert relay.events("block.added") == []
 
 
-def test_with_protection_off_failed_logins_end_sessions_but_add_no_ip_block(start: Callable[..., Relay]) -> None:
+def test_failed_logins_end_session_but_add_no_ip_block_when_smtp_protection_is_off(start: Callable[..., Relay]) -> None:
     relay = start(smtp_protection="false", smtp_auth_failures=2)
     assert log_in(relay, "wrong").startswith("535 5.7.8")
     with open_tls_session(relay) as client:

@@ -206,7 +206,7 @@ def test_api_token_over_quota_gets_429(site: Site) -> None:
     assert [site.inject("metered", {"mime": {"text": "x"}}, query) for query in queries] == [202, 202, 202, 429, 429]
 
 
-def test_sender_test_reports_by_exit_status_and_sender_add_requires_account(site: Site) -> None:
+def test_sender_test_command_reports_permission_by_exit_status_and_add_requires_user_or_token(site: Site) -> None:
     assert site.command("test", "--user", "ada", "ada@example.com").returncode == 0
     assert site.command("test", "--token", "shop", "boss@example.com").returncode == 1
     assert site.command("add", "--per-day", "1").returncode == 64

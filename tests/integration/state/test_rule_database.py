@@ -151,7 +151,7 @@ def test_stored_rules_are_read_back_unchanged(database):
     assert database.list_rules("sources") == [source("192.0.2.1", "mail.example.com")]
 
 
-def test_read_returns_only_tables_whose_version_changed(database):
+def test_rule_database_read_returns_only_tables_whose_version_changed(database):
     before, _ = database.read()
     database.put([source("192.0.2.1", "mail.example.com")], now=START)
     versions, contents = database.read(known_versions=before)
@@ -200,13 +200,13 @@ def test_source_ip_proxy_settings_are_stored_replaced_and_removed(database):
         (block("192.0.2.1/32", duration_s=90), block("192.0.2.1/32", duration_s=60, automatic=True), "there"),
     ],
 )
-def test_automatic_block_only_extends_existing_block_while_manual_block_replaces_it(database, there, new, kept):
+def test_automatic_ip_block_only_extends_existing_block_while_manual_block_replaces_it(database, there, new, kept):
     database.put([there], now=START)
     database.put([new], now=START)
     assert database.list_rules("blocks") == [new if kept == "new" else there]
 
 
-def test_expired_blocks_are_purged_on_next_write(database):
+def test_expired_ip_blocks_are_purged_on_next_write(database):
     database.put([block("192.0.2.1/32", duration_s=60), block("192.0.2.2/32")], now=START)
     later = START + timedelta(seconds=60)
     assert database.remove("blocks", ["192.0.2.1/32"], now=later) == []
@@ -214,7 +214,7 @@ def test_expired_blocks_are_purged_on_next_write(database):
     assert database.list_rules("blocks") == []
 
 
-def test_automatic_blocks_are_capped_without_evicting_manual_ones(database):
+def test_automatic_ip_blocks_are_capped_without_evicting_manual_ones(database):
     manual = [block(f"192.0.2.{number}/32", duration_s=1) for number in range(3)]
     automatic = [
         block(f"10.{number // 65536}.{number // 256 % 256}.{number % 256}/32", duration_s=600 + number, automatic=True)
@@ -247,7 +247,7 @@ async def test_change_notification_reloads_rules_without_waiting_for_poll(build,
     await wait_until(lambda: state.is_local(ANN))
 
 
-async def test_automatic_block_applies_locally_reaches_other_processes_and_expires(state, build, clock, lines):
+async def test_automatic_ip_block_applies_locally_reaches_other_processes_and_expires(state, build, clock, lines):
     other = build()
     await other.start()
     await state.add_block("192.0.2.1", reason="5 failed logins", duration_s=600)
@@ -260,7 +260,7 @@ async def test_automatic_block_applies_locally_reaches_other_processes_and_expir
     assert other.find_block("192.0.2.1") is None
 
 
-async def test_automatic_block_is_broadcast_after_saving_and_survives_broker_error(build, database):
+async def test_automatic_ip_block_is_broadcast_after_saving_and_survives_broker_error(build, database):
     announced: list[list[Block]] = []
 
     async def announce(body: bytes) -> None:
@@ -316,7 +316,7 @@ async def test_rules_are_reloaded_when_sqlite_file_is_replaced(state, address, t
     await wait_until(lambda: state.is_local(ANN))
 
 
-async def test_pending_block_is_saved_on_shutdown(state, database):
+async def test_unsaved_ip_block_is_written_to_database_on_shutdown(state, database):
     await state.add_block("192.0.2.1", reason="x", duration_s=600)
     await state.stop()
     assert [rule.network for rule in database.list_rules("blocks")] == ["192.0.2.1/32"]

@@ -68,7 +68,7 @@ async def store_message(harness: DeliveryHarness, body: bytes, **properties: Any
     return outbox_json(**properties) | {"mime": None} | stored_properties(HEADER, str(key))
 
 
-async def test_long_line_across_blocks_is_folded_before_signing(tmp_path: Path):
+async def test_overlong_line_spanning_message_store_blocks_is_folded_before_dkim_signing(tmp_path: Path):
     async with running_relay(tmp_path) as (harness, mx):
         dkim = {"domain": "example.org", "selector": "s1", "key": rsa_pem()}
         await harness.deliver(await store_message(harness, SHORT_LINES + LONG_LINE, dkim=dkim))
@@ -78,13 +78,13 @@ async def test_long_line_across_blocks_is_folded_before_signing(tmp_path: Path):
         assert run_with_zones(check_dkim(signatures, now=START), zones).signatures[0].result == "pass"
 
 
-async def test_body_over_the_limit_is_streamed_unchanged(tmp_path: Path):
+async def test_stored_body_too_large_to_load_is_sent_without_folding_its_overlong_line(tmp_path: Path):
     async with running_relay(tmp_path) as (harness, mx):
         await harness.deliver(await store_message(harness, SHORT_LINES * 3 + LONG_LINE))
         assert mx.mail[0].content == HEADER + SHORT_LINES * 3 + LONG_LINE
 
 
-async def test_conversions_share_a_memory_budget_that_clean_mail_does_not_need(
+async def test_stored_mail_needing_conversion_defers_at_memory_limit_while_other_mail_is_sent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(stored_body, "MEMORY_WAIT_S", 0.01)
@@ -107,7 +107,9 @@ async def test_conversions_share_a_memory_budget_that_clean_mail_does_not_need(
         assert len(mx.mail) == 3
 
 
-async def test_failed_transactions_release_their_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+async def test_failed_delivery_of_stored_message_releases_memory_reserved_for_conversion(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr(stored_body, "MEMORY_WAIT_S", 0.01)
     async with running_relay(tmp_path, Script(drop=frozenset(["content"])), Script()) as (harness, mx):
         await harness.deliver(await store_message(harness, SHORT_LINES + LONG_LINE))
@@ -121,7 +123,9 @@ async def test_failed_transactions_release_their_memory(tmp_path: Path, monkeypa
 
 
 @pytest.mark.parametrize("is_own_file", [False, True])
-async def test_bounce_without_an_attempt_returns_the_content(tmp_path: Path, is_own_file: bool):
+async def test_bounce_for_stored_message_that_expired_before_any_attempt_includes_its_content(
+    tmp_path: Path, is_own_file: bool
+):
     async with running_relay(tmp_path) as (harness, mx):
         message = await store_message(harness, SHORT_LINES, **FULL_BOUNCE, **EXPIRED)
         if is_own_file:
@@ -132,7 +136,7 @@ async def test_bounce_without_an_attempt_returns_the_content(tmp_path: Path, is_
         assert mx.dialogs == []
 
 
-async def test_bounce_of_lost_content_returns_the_headers(tmp_path: Path):
+async def test_bounce_for_message_whose_stored_content_is_lost_includes_its_headers(tmp_path: Path):
     async with running_relay(tmp_path) as (harness, _):
         message = await store_message(harness, SHORT_LINES, **FULL_BOUNCE, **EXPIRED)
         await harness.store.discard(parse_key(message["key"]))
@@ -140,7 +144,7 @@ async def test_bounce_of_lost_content_returns_the_headers(tmp_path: Path):
         assert "text/rfc822-headers\r\n\r\nFrom: ada@" in harness.queues.stored["bounces"][0].json["mime"]
 
 
-async def test_preview_shows_stored_text_and_skips_unreadable_content(tmp_path: Path):
+async def test_queue_preview_shows_text_from_message_store_and_skips_unreadable_content(tmp_path: Path):
     async with running_relay(tmp_path) as (harness, _):
         messages = [{"key": "missing.eml"}, {"key": "../x"}, await store_message(harness, b"hello\r\n")]
         scanned = [EmbeddedScannedMessage("outbox", 0, json.dumps(m).encode(), "", "", "", {}, 0) for m in messages]
@@ -148,7 +152,7 @@ async def test_preview_shows_stored_text_and_skips_unreadable_content(tmp_path: 
         assert [text.strip() for _, _, text in map(preview_message, scanned, bodies)] == ["", "", "hello"]
 
 
-async def test_webhook_posts_the_content_of_a_keepmime_result(tmp_path: Path):
+async def test_webhook_posts_content_from_message_store_for_delivery_result_with_keepmime(tmp_path: Path):
     async with running_relay(tmp_path) as (harness, _):
         await harness.deliver(await store_message(harness, SHORT_LINES, keepmime=True))
         [result] = harness.queues.stored["results"]
@@ -159,7 +163,7 @@ async def test_webhook_posts_the_content_of_a_keepmime_result(tmp_path: Path):
         assert as_posted(message)["mime"] == (HEADER + SHORT_LINES).decode()
 
 
-def test_reply_right_after_the_last_stored_bdat_block_is_not_premature():
+def test_smtp_client_accepts_reply_that_arrives_right_after_last_bdat_block_of_stored_body():
     session, address = ClientSession("out.test"), Address("bob", "example.com")
     for reply in (b"220 mx\r\n", b"250-mx\r\n250-PIPELINING\r\n250-CHUNKING\r\n250 BINARYMIME\r\n"):
         session.data_to_send()

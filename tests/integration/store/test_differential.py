@@ -145,7 +145,7 @@ def dns_port() -> Iterator[int]:
         yield server.port
 
 
-async def test_stored_and_inline_mail_have_the_same_outcome(tmp_path: Path, dns_port: int):
+async def test_mail_is_relayed_identically_with_and_without_message_store(tmp_path: Path, dns_port: int):
     cases, observations = build_cases(), []
     async with AsyncExitStack() as stack:
         servers = {

@@ -77,7 +77,7 @@ async def test_empty_content_can_be_stored_and_read(store: MessageStore):
     assert await read(store, key) == b""
 
 
-async def test_modified_object_raises_content_lost_before_stream_ends(store: MessageStore):
+async def test_modified_store_object_raises_content_lost_before_stream_ends(store: MessageStore):
     key = await store.put(CONTENT)
     await store.put(CONTENT[:-1] + b"?", name=key.name)
     sent = bytearray()
@@ -91,7 +91,7 @@ async def test_modified_object_raises_content_lost_before_stream_ends(store: Mes
     assert len(sent) < len(CONTENT)
 
 
-async def test_deleted_object_raises_content_lost(store: MessageStore):
+async def test_deleted_store_object_raises_content_lost(store: MessageStore):
     key = await store.put(CONTENT)
     await store.check(key)
     await store.discard(key)
@@ -109,14 +109,14 @@ async def test_partial_upload_is_invisible_and_removed_on_abort(store: MessageSt
     assert list(store.backend.list_objects()) == []
 
 
-async def test_header_is_split_from_whole_message_stored_by_script(store: MessageStore):
+async def test_store_splits_header_from_body_of_complete_message_written_by_script(store: MessageStore):
     await store.put(CONTENT, name="letters/spring.eml")
     header, key = await store.read_header(StoredKey("letters/spring.eml"))
     assert header == CONTENT[:18]
     assert await read(store, key) == CONTENT[18:]
 
 
-async def test_store_listing_includes_only_mtaq_objects_and_markers(store: MessageStore):
+async def test_store_listing_skips_files_that_mtaq_did_not_write(store: MessageStore):
     await store.put(b"theirs", name="letters/0123456789abcdef0123456789abcdef")
     await store.put(b"theirs", name="price list")
     key = await store.put(b"one")
@@ -207,7 +207,9 @@ async def test_aws_environment_variables_do_not_override_storage_address(s3: S3S
 
 
 @pytest.mark.parametrize("depth", [0, 1, 2])
-async def test_script_file_with_hex_name_is_readable_but_not_listed_as_mtaq_object(depth: int, tmp_path: Path):
+async def test_file_that_script_put_in_store_is_readable_but_not_listed_even_with_mtaq_style_name(
+    depth: int, tmp_path: Path
+):
     prepare_directory(tmp_path, tmp_path / "note")
     store = MessageStore(parse_storage_address(f"dir://{tmp_path}?depth={depth}"), timeout_s=60, threads=1)
     name = "0123456789abcdef" * 2

@@ -185,6 +185,7 @@ async def test_store_sweep_and_queue_commands_include_per_host_queues(host: Host
 
 @pytest.mark.parametrize("host", [RABBITMQ], indirect=True)
 async def test_mail_in_unconsumed_per_host_queue_returns_to_outbox(host: Host) -> None:
+    """A per-host queue holds the mail that must be sent from one of that host's source IPs."""
     await declare_host_queues(host, "outbox.host.1", ttl_s=1)
     await host.publish("outbox.host.1", recipient="ann@example.com")
     inbox = Inbox(ack=True)

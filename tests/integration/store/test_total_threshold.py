@@ -75,7 +75,7 @@ def test_content_is_stored_once_when_size_times_recipients_exceeds_threshold(sta
 
 
 @pytest.mark.parametrize("options", [{"storage_total_threshold": ""}, {"storage_policy": "out"}])
-def test_content_stays_inline_when_threshold_is_not_in_effect(stack, tmp_path, options):
+def test_content_stays_in_queue_message_if_total_threshold_is_off_or_store_is_outbound_only(stack, tmp_path, options):
     relay = start_relay(stack, tmp_path, command="receive", **options)
     send(relay, 100, 20)
     assert read_keys(relay, 100, 20) == {None}
@@ -92,7 +92,7 @@ def test_store_outage_rejects_only_mail_that_is_too_large_for_the_queue(stack, t
     assert rejection.value.smtp_code == 451
 
 
-def test_api_stores_shared_content_and_falls_back_to_the_queue(stack, tmp_path):
+def test_api_stores_multi_recipient_content_once_and_queues_it_inline_if_store_is_unavailable(stack, tmp_path):
     port = free_port()
     relay = start_relay(stack, tmp_path, www_port=port, www_inject_queue="inbox")
     token = run_cli("token", "make", "test", "--scope", "inject", "--config", str(relay.configuration)).stdout.strip()
@@ -111,7 +111,7 @@ def test_api_stores_shared_content_and_falls_back_to_the_queue(stack, tmp_path):
     assert submit(5) == {None}
 
 
-def test_script_reads_the_store_of_mtaq_init_without_a_setting(stack, tmp_path):
+def test_consumer_script_finds_message_store_created_by_mtaq_init_without_configuration(stack, tmp_path):
     directory = tmp_path / "relay"
     assert run_cli("init", "--script", str(directory)).returncode == 0
     lines = (directory / "mtaq.conf").read_text().splitlines()
@@ -126,7 +126,7 @@ def test_script_reads_the_store_of_mtaq_init_without_a_setting(stack, tmp_path):
         assert "mime" in next(queues.consume("dead"))  # the relay may no longer use that store
 
 
-async def test_store_id_follows_a_replaced_marker(tmp_path):
+async def test_message_store_id_changes_when_its_marker_file_is_replaced(tmp_path):
     store = MessageStore(parse_storage_address(str(tmp_path)), timeout_s=MAX_WAIT_S, threads=1)
     ids = set()
     for identity in ("first", "other"):
@@ -139,7 +139,7 @@ async def test_store_id_follows_a_replaced_marker(tmp_path):
 
 @pytest.mark.real_startup
 @pytest.mark.parametrize("size_kb", [200, 900])
-def test_memory_is_bounded_with_a_thousand_recipients(stack, tmp_path, size_kb):
+def test_relay_memory_is_bounded_for_large_message_to_a_thousand_recipients(stack, tmp_path, size_kb):
     sink = Sink(tmp_path, keep=False)
     stack.callback(sink.cleanup)
     sink.start()

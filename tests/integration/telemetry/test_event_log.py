@@ -60,7 +60,7 @@ def test_message_lifecycle_events_are_logged_with_all_declared_fields(relay: Rel
     assert {"message.accepted", "delivery.failed"} <= set(found)
 
 
-def test_pause_and_resume_log_parked_and_swept_events_and_mail_is_delivered(relay: Relay) -> None:
+def test_pausing_and_resuming_domain_logs_hold_and_release_events_and_delivers_the_mail(relay: Relay) -> None:
     def mtaq(*arguments: str) -> None:
         run_cli(*arguments, "--config", str(relay.configuration)).check_returncode()
 

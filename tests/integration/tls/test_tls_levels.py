@@ -98,7 +98,7 @@ async def test_new_tls_rule_applies_to_message_already_waiting_for_connection():
         assert delivery.result("retry")["tls-policy"] == "required"
 
 
-async def test_message_security_overrides_tls_rule_and_rewrite_rule_overrides_both():
+async def test_tls_level_in_message_overrides_tls_rule_and_rewrite_rule_overrides_both():
     async with harness() as (delivery, mx):
         set_rules(
             delivery.control, "tls_levels", TlsLevel(**RULE_DEFAULTS, scope=Scope(domain="a.test"), level="required")

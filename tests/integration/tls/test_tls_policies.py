@@ -448,7 +448,7 @@ async def test_domains_on_same_mx_share_connection_only_with_equal_mta_sts_polic
 
 
 async def test_tls_required_no_header_overrides_dane_and_mta_sts_but_not_security_property(mail: Sender) -> None:
-    """RFC 8689 §5. Such sessions are not recorded for TLS reports."""
+    """The header is ``TLS-Required: No`` (RFC 8689 §5). Such sessions are not recorded for TLS reports."""
     mail.web.serve(policy("enforce", "other.test"))
     mime = "TLS-Required: No\r\nSubject: your certificate\r\n\r\nhas ended\r\n"
     async with running(WRONG) as wrong, running(TRUSTED, Script()) as mx:

@@ -90,7 +90,9 @@ def leftover_files(directory: Path) -> list[str]:
 @pytest.mark.parametrize(
     "benchmark", ["relay", *(pytest.param(name, marks=pytest.mark.long) for name in ("intake", "checks"))]
 )
-def test_bench_reports_every_server_and_message_and_cleans_up(directory: Path, benchmark: str) -> None:
+def test_benchmark_reports_results_for_every_server_counts_all_messages_and_cleans_up(
+    directory: Path, benchmark: str
+) -> None:
     process = start_bench(directory, benchmark, "--quick", "--size", "10")
     assert process.wait(280) == 0, (directory / "output").read_text()
     (path,) = (directory / "results").iterdir()
@@ -143,7 +145,7 @@ def test_bench_compare_rows_option_measures_only_selected_row(directory: Path) -
 
 
 @pytest.mark.long
-def test_bench_can_measure_only_bare_server_on_uncompiled_build(directory: Path) -> None:
+def test_benchmark_can_measure_only_the_minimal_baseline_server_on_uncompiled_build(directory: Path) -> None:
     process = start_bench(
         directory, "intake", "--quick", "--size", "10", "--connections", "new", "--only", "bare", "--plain"
     )
