@@ -159,7 +159,7 @@ def test_every_package_is_assigned_to_a_layer():
         ("mtaq.deliver.x", "async def f():\n    await asyncio.open_connection('x', 1)"),
     ],
 )
-def test_checker_detects_violations(module, source):
+def test_import_checker_detects_layer_and_io_violations(module, source):
     assert find_violations(module, ast.parse(source))
 
 
@@ -172,7 +172,7 @@ def test_checker_detects_violations(module, source):
         ("mtaq.net.x", "import socket"),
     ],
 )
-def test_checker_accepts_allowed_imports(module, source):
+def test_import_checker_accepts_allowed_imports(module, source):
     assert find_violations(module, ast.parse(source)) == []
 
 

@@ -77,7 +77,7 @@ def test_modules_are_compiled_only_in_the_compiled_test_pass() -> None:
     assert {Path(module.__file__).suffix for module in modules} == {".so" if is_asked else ".py"}
 
 
-def test_compiled_modules_are_marked() -> None:
+def test_exactly_the_compiled_modules_start_with_a_mypyc_comment() -> None:
     files = (ROOT / "mtaq").rglob("*.py")
     marked = {str(file.relative_to(ROOT)) for file in files if file.read_text().startswith("# Compiled with mypyc")}
     assert marked == set(sources())
@@ -91,7 +91,7 @@ def test_only_imported_files_trigger_recompilation(tmp_path: Path) -> None:
     assert {file.stem for file in find_dependencies(tmp_path, ["app/hot.py"])} == set(imported)
 
 
-def test_the_compiled_copy_follows_the_sources_and_keeps_its_extensions(tmp_path: Path) -> None:
+def test_syncing_sources_to_mypyc_build_tree_keeps_extension_modules(tmp_path: Path) -> None:
     for name in ("source/edited.py", "source/new.css", "copy/edited.py", "copy/deleted.py", "copy/hot.so"):
         (file := tmp_path / name).parent.mkdir(exist_ok=True)
         file.write_text(file.parent.name)
@@ -105,7 +105,7 @@ def test_wheels_image_and_tests_pin_same_mypyc_version() -> None:
     assert len({re.search(r"\bmypy==[\d.]+", (ROOT / name).read_text())[0] for name in names}) == 1
 
 
-def test_expanded_constructor_matches_dataclass_behaviour() -> None:
+def test_constructor_generated_for_mypyc_matches_dataclass_behaviour() -> None:
     expanded, names = with_constructors(RECORD), {"__name__": "builtins"}
     assert "def __init__" in expanded
     assert expanded.count("\n") == RECORD.count("\n")

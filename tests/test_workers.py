@@ -40,7 +40,7 @@ def run_pytest(directory: Path, failing: str) -> subprocess.CompletedProcess[str
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
 
 
-def test_results_output_and_warnings_are_reported(tmp_path: Path) -> None:
+def test_parallel_test_runner_reports_results_output_and_warnings(tmp_path: Path) -> None:
     result = run_pytest(tmp_path, "def test_fails():\n print('clue' * 2)\n assert False")
     assert result.returncode == 1
     assert "1 failed, 1 passed, 1 skipped, 1 warning" in result.stdout
@@ -48,7 +48,7 @@ def test_results_output_and_warnings_are_reported(tmp_path: Path) -> None:
     assert (tmp_path / "stopped").exists()
 
 
-def test_a_crashed_worker_fails_the_run(tmp_path: Path) -> None:
+def test_crashed_pytest_worker_fails_the_test_run(tmp_path: Path) -> None:
     result = run_pytest(tmp_path, "import os\ndef test_crashes(): os.kill(os.getpid(), 9)")
     assert result.returncode == 1
     assert "test_crashes" in result.stdout

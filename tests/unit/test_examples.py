@@ -27,7 +27,7 @@ def test_bad_broker_address_exits_with_one_line_and_no_password(address: str, ex
 @pytest.mark.parametrize(
     "arguments", [("newsletter", "missing", "list.csv"), ("inbox_to_webhook", "http://127.0.0.1:1", "--key", "missing")]
 )
-def test_missing_file_is_named_in_one_line(arguments: tuple[str, ...]) -> None:
+def test_example_script_reports_missing_file_in_one_line(arguments: tuple[str, ...]) -> None:
     command = [sys.executable, "-m", f"mtaq.examples.{arguments[0]}", *arguments[1:]]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert (done.returncode, done.stderr.count("\n"), "missing" in done.stderr) == (1, 1, True)

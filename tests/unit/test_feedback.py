@@ -75,7 +75,7 @@ async def prepare(service, keeps_sender=False, rewrite_rules=(), **properties):
     return await outgoing.prepare(message, transaction, keeps_sender=keeps_sender)
 
 
-async def test_return_path_is_the_same_on_every_host_and_retry_but_not_for_another_copy(broker_and_services):
+async def test_bounce_tracking_return_path_is_stable_across_hosts_and_retries_but_unique_per_copy(broker_and_services):
     _, (first, second) = broker_and_services
     path = (await prepare(first)).reverse_path
     assert len(path.local_part) == 64
@@ -84,7 +84,9 @@ async def test_return_path_is_the_same_on_every_host_and_retry_but_not_for_anoth
         assert (await prepare(first, **change)).reverse_path != path
 
 
-async def test_route_that_fixes_the_sender_gets_only_the_header(broker_and_services):
+async def test_smarthost_that_requires_a_fixed_sender_gets_feedback_header_but_no_tracking_return_path(
+    broker_and_services,
+):
     transaction = await prepare(broker_and_services[1][0], keeps_sender=True)
     assert (str(transaction.reverse_path), transaction.content[:15]) == (MAIL["envelope"], b"X-Mtaq-Feedback")
     route = Route("relay.example.org", (), 25, is_smarthost=True)
@@ -93,7 +95,7 @@ async def test_route_that_fixes_the_sender_gets_only_the_header(broker_and_servi
         assert is_sender_fixed(replace(route, site=host), None)
 
 
-async def test_rewrite_rule_can_opt_out_and_change_the_list(broker_and_services):
+async def test_rewrite_rule_can_disable_bounce_tracking_and_change_unsubscribe_list(broker_and_services):
     service, changes = broker_and_services[1][0], {"feedback": False, "list": "new"}
     rule = RewriteRule(created_at=utc_now(), position=1, kind="exact", recipient=SENT.address, properties=changes)
     transaction = await prepare(service, rewrite_rules=[rule], list="old")
@@ -116,7 +118,7 @@ def build_dsn(status, diagnostic, final_recipient=SENT.address):
 
 
 @pytest.mark.parametrize("template", ["<{}>: no such user", "{} does not exist", "<{}>: domain not found"])
-def test_rejected_return_path_is_not_blamed_on_the_recipient(template):
+def test_rejection_of_bounce_tracking_return_path_is_not_blamed_on_the_recipient(template):
     text = template.format(f"bounces+{Tokens(b'secret').create('c.1', SENT.address)}@feedback.example.org")
     result = AttemptResult(state="rcptto", result="error", code=550, description=text)
     assert failure_category(result, MAIL["envelope"], SENT.address) == "policy"
@@ -137,7 +139,10 @@ def test_expired_temporary_error_is_not_a_bad_mailbox(status, reply, category):
 
 
 @pytest.mark.parametrize(("is_trusted", "category"), [(True, "bad-mailbox"), (False, "other")])
-async def test_late_bounce_of_forwarded_mail_cannot_make_a_script_suppress(broker_and_services, is_trusted, category):
+async def test_late_bounce_is_categorized_as_bad_mailbox_only_for_mail_from_trusted_clients(
+    broker_and_services, is_trusted, category
+):
+    """Otherwise a bounce of forwarded mail could make a consumer script suppress the recipient."""
     broker, (service, _) = broker_and_services
     token, results = service.tokens.create(SENT.copy_id, SENT.address), []
     await service.record(token, replace(SENT, is_trusted=is_trusted))
@@ -147,7 +152,7 @@ async def test_late_bounce_of_forwarded_mail_cannot_make_a_script_suppress(broke
     assert [result["category"] for result in results] == [category]
 
 
-def test_dead_alias_target_is_not_a_bad_mailbox():
+def test_bounce_for_an_alias_target_does_not_mark_the_alias_as_bad_mailbox():
     target, own = (
         build_dsn("5.1.1", "smtp; 550 no such user", name) for name in ("bob@example.net", "Ann@example.com")
     )
@@ -178,7 +183,10 @@ async def test_sender_gets_each_distinct_bounce_once_up_to_a_limit(broker_and_se
     assert (await broker.scan("results", lambda message: None)).seen == 1
 
 
-async def test_signed_reply_is_passed_on_without_its_token_or_a_dmarc_failure(broker_and_services):
+async def test_dkim_signed_reply_to_bounce_address_is_forwarded_with_token_masked_and_from_rewritten(
+    broker_and_services,
+):
+    """With its original From header, the modified reply would fail DMARC."""
     broker, (service, _) = broker_and_services
     reply = "DKIM-Signature: v=1\r\nFrom: Ann\r\n <ann@example.com>\r\nTo: bounces+{token}@example.org\r\n\r\nFrom: X"
     token, [content] = await return_mail(broker, service, [(reply, None)])
@@ -191,7 +199,7 @@ async def test_signed_reply_is_passed_on_without_its_token_or_a_dmarc_failure(br
 @pytest.mark.parametrize(
     ("encode", "decode"), [(base64.encodebytes, base64.decodebytes), (quopri.encodestring, quopri.decodestring)]
 )
-def test_token_is_masked_at_any_position_in_encoded_text(encode, decode):
+def test_bounce_tracking_token_is_masked_at_any_position_in_encoded_text(encode, decode):
     token = Tokens(b"secret").create("c.1", SENT.address)
     for text in (token, token.upper()):
         for padding in range(76):
@@ -218,7 +226,7 @@ async def test_bounce_is_deferred_if_the_store_cannot_return_its_body(broker_and
     assert rejection.value.reply.code // 100 == 4
 
 
-async def test_repeated_feedback_recipient_is_handled_once(broker_and_services):
+async def test_bounce_address_repeated_in_one_transaction_is_handled_once(broker_and_services):
     class CountingFeedback(IncomingFeedback):
         calls = 0
 
@@ -231,13 +239,15 @@ async def test_repeated_feedback_recipient_is_handled_once(broker_and_services):
     assert incoming.calls == 2
 
 
-async def test_mail_keeps_its_sender_while_the_database_is_unavailable(broker_and_services, tmp_path):
+async def test_mail_keeps_its_envelope_sender_while_bounce_tracking_database_is_unavailable(
+    broker_and_services, tmp_path
+):
     (tmp_path / "mtaq.feedback.db").write_text("not a database" * 100)
     transaction = await prepare(broker_and_services[1][0], list="news")
     assert (str(transaction.reverse_path), transaction.content[:17]) == (MAIL["envelope"], b"List-Unsubscribe:")
 
 
-async def test_hung_database_delays_mail_only_once(broker_and_services, tmp_path, monkeypatch):
+async def test_hung_bounce_tracking_database_delays_mail_only_once(broker_and_services, tmp_path, monkeypatch):
     service = broker_and_services[1][0]
     with contextlib.closing(sqlite3.connect(tmp_path / "mtaq.feedback.db")) as blocker:
         blocker.execute("BEGIN EXCLUSIVE")
@@ -269,7 +279,9 @@ async def test_suppression_is_retried_in_the_background(broker_and_services, mon
         assert SENT.address in "".join(database.iterdump())
 
 
-def test_only_small_custom_properties_are_sealed_and_other_hosts_can_read_them(tmp_path, monkeypatch):
+def test_only_small_custom_properties_are_encrypted_for_feedback_and_other_hosts_can_decrypt_them(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr("mtaq.feedback.sealing.LOAD_TIMEOUT_S", 60)
     first, second = (PropertySealer(f"sqlite://{tmp_path}/mtaq.db") for _ in range(2))
     assert (first.seal(MAIL), first.seal({"order": "x" * 3000}), list(tmp_path.iterdir())) == (None, None, [])
@@ -278,7 +290,7 @@ def test_only_small_custom_properties_are_sealed_and_other_hosts_can_read_them(t
     assert PropertySealer(f"sqlite://{tmp_path}/mtaq.db/unusable").seal({"order": 1187}) is None
 
 
-async def test_longest_link_fits_in_a_line_and_replaces_the_old_one(broker_and_services):
+async def test_longest_list_unsubscribe_link_fits_in_a_header_line_and_replaces_the_old_one(broker_and_services):
     recipient = f"{'a' * 64}@{'.'.join(['b' * 61] * 3)}.com"
     mime = "List-Unsubscribe: <https://old.example>,\r\n <mailto:bye@example.org>\r\n\r\nx"
     properties = {"list": "ä" * 50, "message-id": "m" * 98, "copy-id": "c" * 64, "recipient": recipient, "mime": mime}
@@ -288,7 +300,7 @@ async def test_longest_link_fits_in_a_line_and_replaces_the_old_one(broker_and_s
 
 
 @pytest.mark.parametrize("name", ["", 7, "a\r\nBcc: x", "a" * 101])
-async def test_invalid_list_name_is_rejected(broker_and_services, name):
+async def test_invalid_mailing_list_name_is_rejected(broker_and_services, name):
     with pytest.raises(BadMessage, match="list"):
         await prepare(broker_and_services[1][0], list=name)
     settings, body = broker_and_services[1][0].settings, orjson.dumps(MAIL | {"list": name})
@@ -298,12 +310,12 @@ async def test_invalid_list_name_is_rejected(broker_and_services, name):
 
 
 @pytest.mark.parametrize(("text", "expected"), [("Bye: {$unsubscribe_url}", b"Bye: LINK"), ("{$price}", b"{$price}")])
-def test_message_without_data_is_a_template_only_if_it_uses_the_link(text, expected):
+def test_message_without_template_data_is_rendered_only_if_it_uses_unsubscribe_link(text, expected):
     message = add_link_variable(decode_outbox(orjson.dumps(MAIL | {"mime": {"text": text}})), "LINK")
     assert expected in render_message(message, now=utc_now()).content
 
 
-async def test_feedback_is_published_once_despite_an_outage_and_a_race(broker_and_services):
+async def test_bounce_result_is_published_once_despite_broker_outage_and_concurrent_handlers(broker_and_services):
     broker, services = broker_and_services
 
     class DownBroker:
@@ -326,7 +338,7 @@ async def test_address_that_looks_like_a_wildcard_is_not_suppressed(broker_and_s
     assert not await service.suppress(replace(SENT, address="*@example.com"), Feedback("complaint", ""))
 
 
-async def test_record_expires_and_is_pruned(broker_and_services):
+async def test_bounce_tracking_record_expires_and_is_pruned(broker_and_services):
     service = broker_and_services[1][0]
     await service.record("token", SENT)
     await service.prune()
@@ -350,6 +362,6 @@ def test_oneclick_flag_needs_an_https_url():
 @pytest.mark.parametrize(
     "option", [f"feedback-address={'b' * 28}@example.org", "unsubscribe-url=http://example.org", "unsubscribe-port=25"]
 )
-def test_unusable_option_is_rejected(option):
+def test_invalid_feedback_setting_is_a_config_error(option):
     with pytest.raises(ConfigErrors, match=option.partition("=")[0]):
         load(path=None, environ={}, overrides=["--smtp-port=25", f"--{option}"])

@@ -23,7 +23,7 @@ def _rabbitmq(text: str) -> RabbitMQAddress:
     return address
 
 
-def test_parses_default_address() -> None:
+def test_default_rabbitmq_address_is_parsed() -> None:
     assert _rabbitmq("amqp://guest:guest@localhost/") == RabbitMQAddress(
         nodes=(("localhost", 5672),), tls=False, user="guest", password="guest", vhost="/"
     )
@@ -57,7 +57,7 @@ def test_comma_separates_cluster_nodes() -> None:
     assert address.nodes == (("a", 5672), ("b", 2), ("c", 5672))
 
 
-def test_embedded_url_names_a_directory() -> None:
+def test_embedded_queue_url_is_parsed_as_a_directory() -> None:
     assert parse_addresses("embedded:///var/lib/m%20q") == EmbeddedAddress(Path("/var/lib/m q"))
 
 

@@ -35,7 +35,7 @@ def test_vacuum_shrinks_emptied_database(tmp_path: Path) -> None:
     assert (tmp_path / "q.db").stat().st_size < 9 << 20
 
 
-def test_only_owner_can_ack_or_requeue_a_message(tmp_path: Path) -> None:
+def test_only_the_consumer_that_fetched_a_message_can_ack_or_requeue_it(tmp_path: Path) -> None:
     file = SqliteFile(tmp_path / "q.db", RangeLocks(tmp_path / "l"), schema=tables.SCHEMA, format_version=1)
     file.open()
     with file.transaction() as connection:

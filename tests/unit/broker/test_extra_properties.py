@@ -61,7 +61,7 @@ def test_all_properties_except_user_id_are_preserved() -> None:
     assert again == struct.pack(">HHQH", 60, 0, 3, 0xFFFC - 16) + received[14:].replace(b"\x05guest", b"")
 
 
-def test_new_headers_override_and_delay_resets_timestamp_and_expiration() -> None:
+def test_republishing_overrides_amqp_headers_and_delay_resets_timestamp_and_expiration() -> None:
     others = extract_extra_properties(read_properties(foreign(VALUES)))
     assert read_properties(republished(others, int64=6)).headers["int64"] == 6
     delayed = republished(others, delayed=True)
@@ -69,7 +69,7 @@ def test_new_headers_override_and_delay_resets_timestamp_and_expiration() -> Non
     assert b"60000" not in delayed
 
 
-def test_amqp_properties_set_by_mtaq_or_broker_are_not_preserved_as_foreign() -> None:
+def test_amqp_properties_set_by_mtaq_or_broker_are_not_saved_as_extra_properties() -> None:
     queue_message = QueueMessage(body=b"", type="t", priority=9, headers={"a": "b", "n": 5, "x-delivery-count": 1})
     header = content_header(
         queue_message, 0, message_id="i", timestamp=1, persistent=True, encoding="gzip", amqp_priority=0

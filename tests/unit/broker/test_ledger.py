@@ -67,7 +67,7 @@ def test_requeue_is_sent_before_multiple_ack_that_covers_it() -> None:
     assert ledger.drain() == [Settlement(2, requeue=True), Settlement(3, multiple=True)]
 
 
-def test_settling_a_delivery_twice_is_ignored() -> None:
+def test_second_ack_or_requeue_of_an_amqp_delivery_is_ignored() -> None:
     ledger = AckLedger()
     assert ledger.settle(1, requeue=False)
     assert not ledger.settle(1, requeue=True)

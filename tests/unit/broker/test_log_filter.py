@@ -80,7 +80,7 @@ def test_connection_closed_by_broker_is_logged_once(logger: logging.Logger, logg
     assert logged == ['Unexpected connection close from remote "amqp://b", CONNECTION_FORCED']
 
 
-def test_library_messages_are_rewritten_without_reprs_or_credentials(
+def test_amqp_library_log_messages_are_rewritten_without_reprs_or_credentials(
     logger: logging.Logger, logged: list[str], clock: Clock
 ) -> None:
     connection = "amqp://guest:******@rabbit2:5672/%2F?heartbeat=30"
@@ -115,7 +115,7 @@ def test_unexpected_errors_are_always_logged_with_traceback(logger: logging.Logg
     assert logged == ["Unexpected frame 'x'", "Unhandled return callback exception with traceback"] * 2
 
 
-def test_deduplication_cache_is_bounded(logger: logging.Logger, logged: list[str]) -> None:
+def test_cache_of_repeated_log_messages_is_bounded(logger: logging.Logger, logged: list[str]) -> None:
     for number in range(1000):
         attempt(logger, str(number))
     assert len(logged) == 1000

@@ -14,7 +14,7 @@ from mtaq.broker.rabbitmq.link import _NodeRotation, connection_url
 pytestmark = pytest.mark.compiled
 
 
-async def test_error_names_the_timeout_of_each_silent_node(monkeypatch):
+async def test_connection_error_names_each_rabbitmq_node_that_timed_out(monkeypatch):
     monkeypatch.setattr(TCPTransportFactory, "create", lambda *_, **__: asyncio.Event().wait())
     address = parse_addresses("amqp://a.invalid/,amqp://b.invalid/")
     with pytest.raises(ConnectionError, match=r"a\.invalid:5672: timed out; b\.invalid:5672: timed out"):

@@ -95,7 +95,7 @@ def delivery(tag: int, *pieces: bytes, redelivered: bool = False) -> list[Any]:
 
 
 @pytest.mark.parametrize("cut", [0, 1, 2, 7, 8, 11])
-async def test_deliveries_are_assembled_in_order_and_bypass_library(cut: int) -> None:
+async def test_amqp_deliveries_are_assembled_in_order_and_bypass_client_library(cut: int) -> None:
     wired = Wired()
     found: list[tuple[int, bool, ContentProperties, bytes]] = []
     wired.wire.set_handler(CHANNEL, DeliveryAssembler(lambda *delivered: found.append(delivered)).handle_frame)
@@ -109,7 +109,7 @@ async def test_deliveries_are_assembled_in_order_and_bypass_library(cut: int) ->
 
 
 @pytest.mark.parametrize("cut", [0, 1])
-async def test_frames_of_channels_without_handler_go_to_library(cut: int) -> None:
+async def test_amqp_frames_of_channels_without_handler_go_to_client_library(cut: int) -> None:
     wired = Wired()
     wired.wire.set_handler(CHANNEL + 1, lambda kind, payload: pytest.fail("another channel"))
     frames: list[Frame | Heartbeat] = [*delivery(1, b"one"), Heartbeat()]
@@ -119,7 +119,7 @@ async def test_frames_of_channels_without_handler_go_to_library(cut: int) -> Non
 
 @pytest.mark.parametrize("cut", [0, 1])
 @pytest.mark.parametrize("noise", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"AMQP\x00\x00\x09\x01", b"\x01" + bytes(40)])
-async def test_non_amqp_data_is_passed_to_library(noise: bytes, cut: int) -> None:
+async def test_non_amqp_data_is_passed_to_amqp_client_library(noise: bytes, cut: int) -> None:
     wired = Wired()
     wired.wire.set_handler(CHANNEL, lambda kind, payload: kind == 8)
     wired.receive_bytes(frame.marshal(Basic.ConsumeOk("c"), CHANNEL) + noise + HEARTBEAT_FRAME, cut=cut)
@@ -290,7 +290,7 @@ async def test_single_and_multiple_confirms_resolve_publishes(cut: int) -> None:
 
 @pytest.mark.parametrize("cut", [0, 1])
 @pytest.mark.parametrize("pieces", [(), (b"body",), (b"bo", b"dy")])
-async def test_returned_message_does_not_affect_other_publishes(pieces: tuple[bytes, ...], cut: int) -> None:
+async def test_message_returned_by_broker_does_not_affect_other_publishes(pieces: tuple[bytes, ...], cut: int) -> None:
     publishing = Publishing()
     confirms = publishing.publish("a", "b", "c")
     publishing.wired.receive(*returned("b", *pieces), Basic.Ack(delivery_tag=3, multiple=True), cut=cut)

@@ -127,7 +127,7 @@ def test_missing_configuration_warning_names_data_directory():
     assert get_missing_config_warning(load(path=os.devnull, environ={"MTAQ_SMTP_PORT": "2525"}, overrides=())) is None
 
 
-def test_status_refers_to_doctor_while_supervisor_is_starting(capsys, tmp_path):
+def test_status_command_suggests_mtaq_doctor_while_supervisor_is_starting(capsys, tmp_path):
     with register_supervisor(tmp_path, "run"):
         options = [f"--{name}-directory={tmp_path}" for name in ("run", "data")]
         assert main.main(["status", *options, f"--rabbitmq-address=embedded://{tmp_path}/queue"]) == exits.OK

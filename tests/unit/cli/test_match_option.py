@@ -7,7 +7,7 @@ from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
 
 
-def test_dotted_property_name_does_not_hide_nested_property():
+def test_match_option_prefers_nested_property_to_one_with_a_dotted_name():
     properties = {"connection": {"user": "stolen"}, "connection.user": "ann", "app.version": "2"}
     mail = QueuedMail(QueueMessage(body=orjson.dumps(properties), type=OUTBOX_TYPE))
     assert parse_match("connection.user=stolen")(mail)

@@ -108,6 +108,6 @@ def test_suggested_commands_are_accepted(parser, capsys):
     "hint",
     ["Run `mtaq flsh`.", "mtaq flush --everything", "then run mtaq queue", "mtaq config show dns-namserver  # check"],
 )
-def test_bad_suggestion_is_detected(parser, capsys, hint):
+def test_checker_detects_hint_that_suggests_an_invalid_mtaq_command(parser, capsys, hint):
     [command] = find_commands(hint)
     assert find_problem(parser, command, capsys)

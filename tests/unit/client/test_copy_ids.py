@@ -32,7 +32,7 @@ def publish(message, **changes):
     return identify_body(encoded.publish_id, encoded.body)
 
 
-def test_copy_records_its_parent_and_arrival_time():
+def test_copy_published_by_script_keeps_parent_id_and_arrival_time():
     message = consume()
     copy, original = publish(message, recipient="ann@example.com"), identify_body(RECEIVED.publish_id, RECEIVED.body)
     assert copy.id != copy.parent_id == message.copy_id == original.id
@@ -40,17 +40,19 @@ def test_copy_records_its_parent_and_arrival_time():
 
 
 def test_publishing_the_same_mail_twice_gives_two_copy_ids():
+    """A copy ID tells apart the messages that a consumer script publishes for one received message."""
     message = consume()
     assert publish(message).id != publish(message).id
 
 
-def test_skipping_a_publish_does_not_change_ids_of_other_copies():
+def test_copy_id_is_stable_when_rerun_script_skips_an_earlier_publish():
     first_try = consume()
     notification, original = publish(first_try, mime=NOTIFICATION), publish(first_try)
     assert publish(consume(), tags=["second try"]) == original != notification
 
 
 def test_messages_that_share_an_amqp_id_get_different_copy_ids():
+    """A copy ID tells apart the messages that a consumer script publishes for one received message."""
     bodies = [orjson.dumps(MAIL | {"recipient": f"member{number}@example.com"}) for number in range(2)]
     for amqp_id in (RECEIVED.publish_id, "order-1"):
         assert len({publish(consume(amqp_id, body)).key for body in bodies}) == 2
@@ -61,7 +63,7 @@ def test_copy_id_of_mail_received_by_version_0_2_matches_old_client(amqp_id, hea
     assert consume(amqp_id, **headers).next_message_id("outbox") == "mtaq-copy-969bae75b41d713f6be7f083261f447f"
 
 
-def test_earlier_cancellation_does_not_apply_to_copy_of_imported_mail():
+def test_mail_imported_after_a_cancellation_stays_uncancelled_when_script_forwards_it():
     cancellation = Cancellation("request", to_unix_ms(utc_now()), ids=frozenset({consume().copy_id}))
     assert Candidate(consume().encode("outbox")).matches(cancellation)
     copy = consume(arrived=cancellation.cutoff_ms + 1, imported="import-1").encode("outbox")

@@ -98,6 +98,7 @@ async def test_dropped_tables_are_created_again(database):
 
 
 async def test_peer_renews_lease_of_process_that_lost_its_database_connection(database, monkeypatch):
+    """A lease is the PostgreSQL row that tells other hosts that a process is alive."""
     monkeypatch.setattr(leases, "RENEW_INTERVAL_S", 0.02)
     lease = Lease(database, instance="a", role="deliver", broker=None, exchange=None)
     await lease.start()

@@ -198,7 +198,7 @@ async def test_expiring_old_history_lines_keeps_newer_ones(open_host, monkeypatc
     assert b.ids() == ["new"]
 
 
-async def test_file_name_from_the_database_cannot_leave_the_directory(open_host, tmp_path):
+async def test_history_file_name_from_database_cannot_escape_history_directory(open_host, tmp_path):
     a = open_host("a")
     line = b'{"message_id":"1"}\n'
     names = ("x/../escaped.jsonl", "x/mail.20260501T120000.../../escaped.jsonl", "escaped")

@@ -27,15 +27,16 @@ def holder(process_id: int, host_id: str, number: int, *, is_alive: bool = True)
 
 
 def test_workers_share_host_number_and_new_host_reuses_dead_hosts_number() -> None:
+    """Each host has a number, which identifies its queue for mail that needs one of its source IPs."""
     holders = [holder(1, "a", 1), holder(2, "b", 2, is_alive=False), holder(3, "c", 3)]
     assert choose_number(holders, 9, "c") == 3
     assert choose_number(holders, 9, "d") == 2
 
 
-def test_worker_keeps_host_number_while_its_own_lease_appears_expired() -> None:
+def test_worker_keeps_host_queue_number_while_its_own_liveness_lease_appears_expired() -> None:
     assert choose_number([holder(2, "b", 2, is_alive=False)], 2, "b") == 2
 
 
-def test_exactly_one_host_is_renumbered_when_two_have_the_same_number() -> None:
+def test_exactly_one_host_is_renumbered_when_two_have_the_same_queue_number() -> None:
     holders = [holder(1, "a", 1), holder(2, "b", 1)]
     assert (choose_number(holders, 1, "a"), choose_number(holders, 2, "b")) == (1, 2)

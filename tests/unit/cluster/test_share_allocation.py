@@ -11,7 +11,7 @@ from mtaq.cluster.shares.records import Holder, Roster
 
 @pytest.mark.parametrize("instances", [1, 2, 3, 5, 7])
 @pytest.mark.parametrize("permits", [1, 3, 20, 119, 121, 10**9])
-def test_default_shares_of_instances_add_up_to_the_limit(instances, permits):
+def test_default_shares_of_instances_add_up_to_cluster_connection_limit(instances, permits):
     roster = Roster({str(number): 0 for number in range(instances)})
     for site in range(20):
         limit = connection_limit(b"site %d" % site, permits)
@@ -21,7 +21,7 @@ def test_default_shares_of_instances_add_up_to_the_limit(instances, permits):
 
 
 @pytest.mark.parametrize(("amount", "burst", "permits"), [(60, 1, 60), (0.5, 1, 1), (2.5, 1, 3), (10, 50, 59)])
-def test_fractional_shares_and_bursts_preserve_average_rate(amount, burst, permits):
+def test_splitting_a_rate_limit_into_permits_preserves_its_average_rate(amount, burst, permits):
     limit = rate_limit(b"rate", amount, 61.0, burst)
     assert limit.permits == permits
     assert limit.permits / limit.window_s == pytest.approx(amount / 61.0)
@@ -39,7 +39,7 @@ def test_fractional_shares_and_bursts_preserve_average_rate(amount, burst, permi
     ],
     ids=["one busy", "fair", "idle", "turns", "whole messages", "oversized message"],
 )
-def test_permits_are_allocated_by_demand_and_default_share(permits, holders, expected):
+def test_cluster_limit_is_divided_between_instances_by_demand_and_default_share(permits, holders, expected):
     assert list(allocate(permits, dict(zip("abc", holders, strict=False))).values()) == expected
 
 
@@ -47,7 +47,7 @@ COUNTS = st.integers(0, 50)
 
 
 @given(COUNTS, st.lists(st.builds(Holder, need=COUNTS, home=COUNTS, step=COUNTS), min_size=1, max_size=4), COUNTS)
-def test_allocation_never_exceeds_available_permits(permits, holders, floor):
+def test_shares_allocated_to_instances_never_exceed_cluster_limit(permits, holders, floor):
     targets = allocate(permits, dict(zip("abcd", holders, strict=False)), floor=floor)
     assert min(targets.values()) >= 0
     assert sum(targets.values()) <= permits

@@ -154,7 +154,7 @@ async def test_outage_just_after_a_burst_does_not_exceed_the_quota(hosts, links)
     assert (await hosts[0].all_usage())[ADA.account].day == sum(accepted)  # the charges that were waiting are refunded
 
 
-async def test_pending_quota_charge_sees_usage_uploaded_in_the_meantime(hosts, links):
+async def test_pending_quota_check_counts_usage_that_another_host_uploads_meanwhile(hosts, links):
     await sync(*hosts)
     links[2].cut()
     assert await count_accepted(hosts[2]) == 5
@@ -271,7 +271,9 @@ async def test_host_that_never_read_quota_usage_accepts_nothing_during_outage(ho
     ("total", "uploaded", "minute", "available"),
     [(0, 0, 0, 5), (25, 0, 0, 0), (17, 5, 60, 3), (40, 5, 0, 0), (30, 0, 61, 5)],
 )
-def test_outage_allowance_is_a_share_of_remaining_quota(total, uploaded, minute, available):
+def test_quota_available_to_a_host_during_database_outage_is_a_share_of_the_remainder(
+    total, uploaded, minute, available
+):
     snapshot = UsageSnapshot(QuotaUsage(total, total), QuotaUsage(uploaded, uploaded), minute=0).at(minute)
     assert 30 - reserve_for_other_hosts(Quota("user ada", 30, 0), snapshot, 3).hour == available
 

@@ -44,7 +44,7 @@ async def test_idempotent_request_runs_on_one_console_and_all_replay_its_respons
     assert await begin(consoles[0], content=b"other") == 422
 
 
-async def test_discarded_and_expired_requests_may_run_again(consoles, links):
+async def test_api_request_may_run_again_after_its_idempotency_key_is_discarded_or_expires(consoles, links):
     assert await begin(consoles[0]) is None
     await consoles[0].discard(b"id")
     assert await begin(consoles[1]) is None

@@ -183,8 +183,8 @@ async def test_backlog_reaches_shared_rate_limit_without_exceeding_it(cluster, a
     assert min(len(instance.sent) for instance in busy) >= 0.5 * 2 * amount / busy_count
 
 
-async def test_bursty_instance_lends_its_unused_rate(cluster):
-    """It hits its pacing limit in every burst, although it is really short of mail or CPU time."""
+async def test_unused_share_of_cluster_rate_limit_goes_to_busier_instances(cluster):
+    """One instance sends in short bursts: each burst is throttled, but most of its share goes unused."""
     all_instances = slow, *busy = await cluster.start()
     limits, ticks, minutes = per_minute(1200), itertools.count(1), 2 if LONG else 1
 
@@ -244,7 +244,7 @@ async def test_limit_first_used_during_database_outage_is_divided_between_instan
 
 
 @pytest.mark.parametrize("connections", [1, 20])
-async def test_connection_permits_are_lent_between_instances_and_returned(cluster, connections):
+async def test_cluster_connection_limit_is_redistributed_between_instances_on_demand(cluster, connections):
     all_instances = a, _, _ = await cluster.start()
     await cluster.run(3, lambda: a.fill_connections(connections))
     assert len(a.held) == connections
@@ -293,7 +293,7 @@ async def test_connection_permit_is_handed_over_even_if_holder_keeps_reconnectin
     assert b.held
 
 
-async def test_single_messages_to_many_sites_need_no_database(cluster):
+async def test_first_connection_to_each_site_needs_no_shared_limit_in_database(cluster):
     all_instances = await cluster.start()
     for number in range(1000):
         instance = all_instances[number % 3]
@@ -335,7 +335,7 @@ async def test_dead_instance_frees_connection_permits_at_once_and_rate_share_aft
     assert a.shares.table.partitions.bit_count() == PARTITIONS
 
 
-async def test_shares_never_exceed_the_limit_when_writes_fail(cluster):
+async def test_instances_never_exceed_cluster_limit_when_database_writes_fail(cluster):
     """A write fails before or after its commit, while demand keeps moving and instances join."""
     rng = random.Random(1)
 
@@ -463,7 +463,7 @@ async def test_dispatchers_share_one_connection_permit_behind_pgbouncer(cluster,
 
 
 async def test_mail_is_requeued_while_instance_has_no_share_of_rate_limit(cluster):
-    """Mail that missed its reservation gets a new one, so that it returns no faster than it can be sent."""
+    """Mail that missed its reserved send time gets a new one, so that it returns no faster than it can be sent."""
     harness = make_harness(await cluster.add("a"), FakeOpener())  # its agent never runs
     limits = per_minute(10)
     key = create_limiter(limits, None, harness.meters).reservation_key

@@ -156,7 +156,7 @@ def test_trusting_proxy_headers_from_any_address_warns():
     assert not loaded("smtp-proxy=10.0.0.0/8").warnings
 
 
-def test_invalid_value_causes_no_follow_up_errors():
+def test_invalid_config_value_causes_no_follow_up_errors():
     assert len(load_errors("rabbitmq-inbox=outbox", "smtp-range=0.0.0.0/99")) == 1
 
 
@@ -215,7 +215,7 @@ def test_greeting_delay_must_be_shorter_than_timeout():
     assert load_errors("smtp-greeting-delay=20", "smtp-timeout@25=20")[0].startswith("smtp-greeting-delay: ")
 
 
-def test_check_reject_requires_the_check_to_be_enabled():
+def test_smtp_check_reject_requires_the_check_to_be_listed_in_smtp_check():
     assert loaded("smtp-check=spf,spam", "smtp-check-reject=spam").reception.smtp_check_reject == ("spam",)
     assert load_errors("smtp-check=spf", "smtp-check-reject=spam,spf") == [
         "smtp-check-reject: spam is not checked on port 25; expected it in smtp-check as well"
@@ -228,7 +228,7 @@ def test_check_reject_requires_the_check_to_be_enabled():
     )
 
 
-def test_result_headers_without_enabled_checks_warn():
+def test_enabling_authentication_result_headers_without_smtp_check_warns():
     assert loaded("smtp-auth-results=local").warnings == (
         "command line: smtp-auth-results: no checks are enabled on port 25; expected smtp-check as well",
     )

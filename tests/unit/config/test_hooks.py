@@ -23,12 +23,12 @@ from mtaq.config.render import render_effective
         ("https://host", HttpTarget("https://host")),
     ],
 )
-def test_each_hook_form_is_valid_as_hook_and_pipeline_step(text, value):
+def test_hook_targets_are_valid_in_both_smtp_hook_and_smtp_pipeline(text, value):
     assert hooks.parse_hook(text) == value
     assert hooks.parse_pipeline(text) == (value,)
 
 
-def test_pipeline_keeps_order_and_repeated_steps():
+def test_smtp_pipeline_setting_keeps_order_and_repeated_steps():
     assert hooks.parse_pipeline("") == ()
     assert hooks.parse_pipeline("sanitize-html, parse-full ,sanitize-html=strict,exec:///a,sanitize-html") == (
         SanitizeHtml("basic"),
@@ -102,11 +102,11 @@ def test_invalid_pipeline_step_error_does_not_echo_value(text):
         ("HTTP://user:hunter2@host", "***"),
     ],
 )
-def test_passwords_and_query_strings_are_masked(text, masked):
+def test_passwords_and_query_strings_in_hook_urls_are_masked(text, masked):
     assert hooks.mask_hooks(text) == masked
 
 
-def test_repr_does_not_contain_password():
+def test_hook_url_repr_does_not_contain_password():
     service = hooks.parse_hook("http://user:hunter2@host/hook?key=hunter2")
     assert "hunter2" not in repr(service)
     assert service.label == "http://user:***@host/hook?***"
@@ -118,12 +118,12 @@ def loaded(*overrides: str) -> Settings:
 
 
 @pytest.mark.parametrize(("text", "value"), [("10", 10), ("0.5", 0.5), ("5m", 300)])
-def test_timeout_accepts_fractions_and_units(text, value):
+def test_hook_timeout_accepts_fractions_and_units(text, value):
     assert hooks.parse_hook_timeout(text) == value
 
 
 @pytest.mark.parametrize("text", ["0", "301", "6m", "-1", "", "x"])
-def test_timeout_must_be_positive_and_at_most_five_minutes(text):
+def test_hook_timeout_must_be_positive_and_at_most_five_minutes(text):
     """See RFC 5321 §4.5.3.2."""
     with pytest.raises(ValueError, match="expected"):
         hooks.parse_hook_timeout(text)
@@ -157,5 +157,5 @@ def test_missing_or_non_executable_program_is_a_config_error(key, tmp_path):
     assert loaded(f"{key}=exec://{program}")
 
 
-def test_program_for_disabled_port_is_not_checked():
+def test_hook_program_of_disabled_port_need_not_exist():
     assert loaded("smtp-port=25,26", "smtp-hook@26=exec:///nothing/there", "smtp-enabled@26=false")

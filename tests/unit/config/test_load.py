@@ -144,7 +144,7 @@ def test_errors_never_contain_passwords(load_errors):
     assert "hunter2" not in "".join(found)
 
 
-def test_double_underscore_in_variable_selects_port(loaded):
+def test_double_underscore_in_environment_variable_sets_per_port_value(loaded):
     settings = loaded("smtp-port: 25,587", {"MTAQ_SMTP_RANGE__587": "10.0.0.0/8"})
     assert settings.receive(587).smtp_range.contains("10.0.0.1")
     assert not settings.receive(25).smtp_range.contains("10.0.0.1")
@@ -235,7 +235,7 @@ def test_option_without_value_sets_boolean(loaded):
     assert loaded(overrides=["--delivery-allow-private"]).deliver.delivery_allow_private
 
 
-def test_empty_inbox_setting_differs_from_default(loaded):
+def test_empty_rabbitmq_inbox_setting_disables_the_inbox(loaded):
     assert loaded("rabbitmq-inbox:").queues.rabbitmq_inbox is None
     assert loaded().queues.rabbitmq_inbox == "inbox"
     assert loaded("", {"MTAQ_RABBITMQ_INBOX": ""}).queues.rabbitmq_inbox is None

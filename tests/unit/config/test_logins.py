@@ -74,7 +74,7 @@ def test_invalid_backend_error_says_what_is_expected(text):
     ["hunter2", "hardcoded://a:hunter2,", "hardcoded://a:hunter2%zz", "radius://x:hunter2/@h", "http://a:hunter2@h/",
      "ldap://a:hunter2@h/dc=x", "ldap://h:hunter2/dc=x", "hardcoded://a:b:hunter2", "x://hunter2"],
 )  # fmt: skip
-def test_error_does_not_echo_value(text):
+def test_invalid_smtp_auth_error_does_not_echo_value(text):
     """It might contain a password."""
     with pytest.raises(ValueError, match="expected") as caught:
         parse_auth_backends(text)
@@ -87,7 +87,7 @@ def test_error_identifies_invalid_backend_by_position():
     assert "hunter2" not in str(caught.value)
 
 
-def test_passwords_secrets_and_query_strings_are_masked():
+def test_passwords_secrets_and_query_strings_in_smtp_auth_are_masked():
     assert (
         mask_auth_backends(SECRETS) == "hardcoded://ada:***,bob:*** radius://mtaq:***@r.example https://h.example/x?***"
     )
@@ -95,9 +95,9 @@ def test_passwords_secrets_and_query_strings_are_masked():
 
 
 @pytest.mark.parametrize("text", ["hunter2", "http://ada:hunter2@h/", "radius://x:a@hunter2@h", "x://hunter2"])
-def test_unparsable_value_is_masked(text):
+def test_unparsable_smtp_auth_value_is_masked(text):
     assert "hunter2" not in mask_auth_backends(text)
 
 
-def test_repr_does_not_contain_secrets():
+def test_auth_backend_repr_does_not_contain_secrets():
     assert "hunter2" not in repr(parse_auth_backends(SECRETS.rpartition(" ")[0]))

@@ -9,7 +9,7 @@ from mtaq.config.message_checks import auth_results, checks, parse_rejecting_che
 from mtaq.config.render import render_effective
 
 
-def test_check_names_are_normalized_and_deduplicated() -> None:
+def test_smtp_check_names_are_normalized_and_deduplicated() -> None:
     assert checks("spam, SPF ,dmarc,spf") == ("spf", "dmarc", "spam")
     assert checks("") == ()
     assert parse_rejecting_checks("spam,spf") == ("spf", "spam")

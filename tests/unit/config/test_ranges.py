@@ -21,13 +21,13 @@ from mtaq.config.ranges import IpRanges
         ("fe80::/10", "fe80::1%eth0", "fec0::1"),
     ],
 )
-def test_contains_addresses_of_its_networks_including_ipv4_mapped(ranges_text, inside, outside):
+def test_ip_range_contains_addresses_of_its_networks_including_ipv4_mapped(ranges_text, inside, outside):
     found = parse_ranges(ranges_text)
     assert found.contains(inside)
     assert not found.contains(outside)
 
 
-def test_lookups_stay_correct_when_cache_overflows():
+def test_ip_range_lookups_stay_correct_when_cache_overflows():
     found = parse_ranges("10.0.0.0/17")
     addresses = [f"10.0.{high}.{low}" for high in range(100, 150) for low in range(0, 256, 2)]
     for _ in range(2):
@@ -35,11 +35,11 @@ def test_lookups_stay_correct_when_cache_overflows():
 
 
 @pytest.mark.parametrize("text", ["", "unix", "192.0.2", "192.0.2.1:25"])
-def test_invalid_address_is_never_contained(text):
+def test_ip_range_never_contains_an_invalid_address(text):
     assert not parse_ranges("0.0.0.0/0;::/0").contains(text)
 
 
-def test_empty_range_contains_nothing():
+def test_empty_ip_range_contains_nothing():
     assert not parse_ranges("")
     assert not parse_ranges("").contains("127.0.0.1")
 
@@ -66,7 +66,7 @@ def test_private_or_small_range_does_not_count_as_open_to_the_internet(ranges_te
     assert not parse_ranges(ranges_text).covers_internet
 
 
-def test_equality_ignores_lookup_cache():
+def test_ip_range_equality_ignores_lookup_cache():
     first, second = parse_ranges("10.0.0.0/8"), parse_ranges("10.0.0.0/8")
     first.contains("10.0.0.1")
     assert first == second

@@ -34,7 +34,7 @@ def test_example_file_is_valid_when_uncommented(tmp_path):
     assert settings.reception.smtp_range.contains("192.168.1.1")
 
 
-def test_reference_lists_every_key_and_alias():
+def test_configuration_reference_lists_every_key_and_alias():
     text = render_reference()
     for row in OPTIONS.values():
         assert re.search(rf"^\| (@ )?`{row.key}` \|", text, re.MULTILINE)
@@ -42,7 +42,7 @@ def test_reference_lists_every_key_and_alias():
     assert all(f"| `{key}` |" in text for key in IGNORED_KEYS)
 
 
-def test_reference_is_machine_independent(monkeypatch):
+def test_generated_configuration_docs_do_not_depend_on_cpu_count_or_hostname(monkeypatch):
     before = render_reference(), render_example()
     monkeypatch.setattr("mtaq.config.process.cpu_count", lambda: 128)
     monkeypatch.setattr("os.uname", lambda: type("Uname", (), {"nodename": "another"}))

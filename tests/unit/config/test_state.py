@@ -41,7 +41,7 @@ def test_sqlite_and_postgresql_addresses_are_accepted(text):
         "postgresql://[secret/mtaq",
     ],
 )
-def test_invalid_address_error_does_not_leak_password(text):
+def test_invalid_database_address_error_does_not_leak_password(text):
     with pytest.raises(ValueError, match="expected") as refused:
         validate_database_address(text)
     assert "secret" not in str(refused.value)
@@ -60,7 +60,7 @@ def test_invalid_address_error_does_not_leak_password(text):
         ("", ""),
     ],
 )
-def test_password_is_masked(text, masked):
+def test_password_in_database_address_is_masked(text, masked):
     assert mask_database(text) == masked
 
 

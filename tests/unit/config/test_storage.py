@@ -66,7 +66,7 @@ def test_invalid_address_error_suggests_format_without_echoing_value(text: str, 
 @pytest.mark.parametrize(
     "text", ["s3://AKIA:se/cr,et@eu-west-1/mail", "azure://shop:secret@mail", "https://mtaq:secret@files.example.com/m"]
 )
-def test_secrets_are_masked(text: str):
+def test_secrets_in_storage_address_are_masked(text: str):
     masked = mask_storage(text)
     assert "cr" not in masked
     assert masked.endswith(text.rpartition("@")[2])

@@ -68,8 +68,8 @@ CASES = [
 
 
 @pytest.mark.parametrize(("name", "form"), CASES)
-def test_form_command_and_editor_agree(name: str, form: dict[str, str]) -> None:
-    """The form and its equivalent command build the same rule, and editing that rule unchanged preserves it."""
+def test_rule_form_and_cli_command_build_the_same_rule(name: str, form: dict[str, str]) -> None:
+    """Saving that rule unchanged in the edit form preserves it."""
     kind, now = RULE_TYPES[name], utc_now()
     typed = parse_rule_form(kind, form)
     assert not typed.errors
@@ -104,7 +104,7 @@ def test_every_rule_type_is_in_the_menu() -> None:
         ("/clients?kind=local_addresses", "local_addresses"),
     ],
 )
-def test_former_urls_reach_the_same_rules(client: TestClient, url: str, name: str) -> None:
+def test_old_console_urls_of_rule_forms_still_save_rules(client: TestClient, url: str, name: str) -> None:
     """Bookmarks and open forms survive the move to another page."""
     assert client.post(url, data=TYPED[name][0] | {"do": "save"}).status_code == 200
     assert len(client.get(f"/api/v1/{name.replace('_', '-')}").json()["rows"]) == 1

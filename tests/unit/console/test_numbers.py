@@ -49,7 +49,7 @@ def test_events_are_counted_regardless_of_log_level() -> None:
     assert events.tally.drain() == {"counts": [], "notes": [], "seen": 0}
 
 
-def test_sites_beyond_limit_of_statistics_frame_are_counted_together() -> None:
+def test_statistics_count_sites_beyond_the_limit_in_one_overflow_entry() -> None:
     events = log()
     for number in range(MAX_COUNTS + 100):
         events.write(DELIVERY_DELIVERED, site=f"{number}.test", attempt=1)

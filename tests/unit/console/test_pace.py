@@ -16,7 +16,7 @@ def pace(monkeypatch):
     return Pace()
 
 
-async def test_request_resumes_idle_polling_but_health_probe_does_not(pace):
+async def test_page_request_wakes_idle_console_polling_but_health_probe_does_not(pace):
     log = []
 
     async def poll():

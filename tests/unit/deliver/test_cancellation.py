@@ -51,7 +51,7 @@ async def test_cancelling_releases_the_idempotency_key(keys, message_id, cause):
 
 
 @pytest.mark.parametrize("message_ids", [("one", "two"), (None, None)])
-async def test_cancelling_a_duplicate_keeps_the_key_of_the_original(keys, message_ids):
+async def test_cancelling_a_duplicate_keeps_idempotency_key_of_the_original(keys, message_ids):
     async with relay(keys=keys) as (harness, mx):
         await harness.deliver(order(message_ids[0]))
         await harness.deliver(order(message_ids[1]), headers=CANCELLED)

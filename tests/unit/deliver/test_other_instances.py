@@ -38,7 +38,7 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-async def test_processes_sharing_a_journal_are_not_peers(join, tmp_path: Path) -> None:
+async def test_processes_sharing_a_delivery_journal_count_as_one_instance(join, tmp_path: Path) -> None:
     processes = [join(tmp_path / "a") for _ in range(2)]
     await settle()
     assert not any(process.may_have_sent() for process in processes)
@@ -56,7 +56,9 @@ async def test_instances_discover_each_other_and_remember_across_restarts(join, 
     assert not PeerInstances(tmp_path / "a", None).may_have_sent()
 
 
-async def test_cleanly_stopped_peer_is_not_suspected_of_having_sent_a_redelivered_message(join, tmp_path: Path) -> None:
+async def test_cleanly_stopped_instance_is_not_suspected_of_having_sent_a_redelivered_message(
+    join, tmp_path: Path
+) -> None:
     one, other = (join(tmp_path / name) for name in "ab")
     await settle()
     await one.announce_shutdown()
@@ -64,7 +66,7 @@ async def test_cleanly_stopped_peer_is_not_suspected_of_having_sent_a_redelivere
     assert one.may_have_sent()
 
 
-async def test_announcements_do_not_trigger_endless_replies(tmp_path: Path) -> None:
+async def test_instance_discovery_announcements_do_not_trigger_endless_replies(tmp_path: Path) -> None:
     processes: list[PeerInstances] = []
     words: list[bytes] = []
 
@@ -81,7 +83,7 @@ async def test_announcements_do_not_trigger_endless_replies(tmp_path: Path) -> N
     assert 3 <= len(words) <= 9
 
 
-async def test_unrelated_announcements_are_ignored(join, tmp_path: Path) -> None:
+async def test_instance_discovery_ignores_unrelated_broadcasts(join, tmp_path: Path) -> None:
     one = join(tmp_path / "a")
     for body in (b"changed", b"delivery", b"delivery here", b" ", b"\xff here"):
         one.handle_announcement(body)

@@ -52,7 +52,7 @@ async def test_proxy_failure_defers_mail_from_a_mapped_ip(
     assert "delivery.host_offline" not in [line["event"] for line in harness.lines.records]
 
 
-async def test_proxied_ip_is_not_rerouted_to_a_host_that_has_it() -> None:
+async def test_mail_for_socks5_proxied_source_ip_is_not_rerouted_to_another_host() -> None:
     async with DeliveryHarness(
         options=options(smtp_sink_address="127.0.0.1"), hosts=View(1, {PUBLIC_IP: {2}})
     ) as harness:

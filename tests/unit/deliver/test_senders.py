@@ -34,7 +34,7 @@ CONNECTION = {"remote-ip": "192.0.2.7", "local-port": 25}
         ({"connection": 7}, True),
     ],
 )
-def test_sender_is_credible_only_if_client_is_trusted_or_spf_passes(properties: dict[str, Any], expected: bool):
+def test_sender_may_get_a_bounce_only_if_client_is_trusted_or_spf_passes(properties: dict[str, Any], expected: bool):
     overrides = ["--smtp-port=25,2525", "--smtp-range=10.0.0.0/8", "--smtp-range@2525=0.0.0.0/0;::/0"]
     settings = load(path=os.devnull, environ={}, overrides=overrides)
     assert is_sender_credible(properties, settings) is expected

@@ -156,7 +156,7 @@ async def test_internationalized_from_domain_finds_its_key() -> None:
         assert signers(transaction.content) == ["rsa.xn--maana-pta.example"]
 
 
-async def test_message_key_replaces_stored_key_with_same_name() -> None:
+async def test_dkim_key_in_message_replaces_stored_key_with_same_domain_and_selector() -> None:
     harness = Harness(state_key("example.com", "ed", ed25519_pem()), state_key())
     transaction = await harness.sent(outbox(dkim=ED | {"headers": ["X-More"]}, mime="X-More: 1\r\n" + CONTENT))
     assert signers(transaction.content) == ["ed.example.com", "rsa.example.com"]
@@ -298,7 +298,7 @@ async def test_seal_uses_own_authentication_results_headers_without_checks() -> 
 
 
 @pytest.mark.parametrize("word", ["pass", "fail"])
-async def test_chain_verified_on_receipt_is_not_verified_again(word: str) -> None:
+async def test_arc_chain_verified_on_receipt_is_not_verified_again(word: str) -> None:
     harness = Harness()
     message = outbox(dkim=ARC, mime=came_sealed(2), checks=[{"arc": word, "instances": 2}])
     content = (await harness.sent(message)).content
@@ -378,7 +378,7 @@ async def test_unconvertible_binary_content_is_incompatible_with_plain_server() 
     assert find_incompatibility(transaction, PeerExtensions()) is not None
 
 
-async def test_session_rejects_transaction_that_is_not_signed_yet() -> None:
+async def test_smtp_client_refuses_to_send_message_still_awaiting_dkim_signature() -> None:
     session = ClientSession("x.test")
     session.receive_data(b"220 mx\r\n")
     session.data_to_send()
@@ -438,7 +438,7 @@ async def test_key_cache_evicts_least_recently_used(monkeypatch: pytest.MonkeyPa
     assert len(keys._cache) == 2
 
 
-async def test_cancelling_one_waiter_does_not_cancel_key_loading() -> None:
+async def test_cancelling_one_waiter_does_not_cancel_dkim_key_loading() -> None:
     keys = SigningKeyCache()
     given_up = asyncio.ensure_future(keys.get(ed25519_pem()))
     waiting = asyncio.ensure_future(keys.get(ed25519_pem()))

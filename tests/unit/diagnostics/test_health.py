@@ -144,7 +144,7 @@ def test_purged_mail_is_not_stuck(harness: Harness) -> None:
     assert harness.levels() == {}
 
 
-def test_count_from_truncated_history_is_marked_as_lower_bound(harness: Harness) -> None:
+def test_deferred_mail_count_from_truncated_history_is_reported_as_lower_bound(harness: Harness) -> None:
     harness.defer("connect", 60, 3000)
     harness.record("delivery.deferred", 50, at="never")
     [problem] = harness.problems()

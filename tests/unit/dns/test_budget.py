@@ -11,7 +11,7 @@ ANSWER = DnsAnswer(DnsStatus.RECORDS, ("127.0.0.1",))
 QUERY = DnsQuery("a.test", "A")
 
 
-async def test_running_and_queued_queries_fail_at_deadline() -> None:
+async def test_running_and_queued_dns_queries_fail_at_deadline() -> None:
     async def silent(query: DnsQuery) -> DnsAnswer:
         await asyncio.Event().wait()
         return ANSWER
@@ -21,7 +21,7 @@ async def test_running_and_queued_queries_fail_at_deadline() -> None:
     assert [answer.status for answer in answers] == [DnsStatus.FAILED] * 2
 
 
-async def test_unanswered_queries_leave_time_for_later_ones() -> None:
+async def test_unanswered_dns_queries_leave_time_for_later_ones() -> None:
     async def ask(query: DnsQuery) -> DnsAnswer:
         await (asyncio.Event().wait() if query.name == "silent.test" else asyncio.sleep(0))
         return ANSWER
@@ -32,7 +32,7 @@ async def test_unanswered_queries_leave_time_for_later_ones() -> None:
     assert await bounded.lookup(QUERY) == ANSWER
 
 
-async def test_immediately_available_answer_is_returned_after_deadline() -> None:
+async def test_immediately_available_dns_answer_is_returned_after_deadline() -> None:
     async def known(query: DnsQuery) -> DnsAnswer:
         return ANSWER
 

@@ -69,7 +69,7 @@ async def test_new_queries_take_priority_over_retries() -> None:
     await repeat.let_go()
 
 
-async def test_each_waiter_preempts_the_oldest_running_query() -> None:
+async def test_each_waiting_dns_query_preempts_the_oldest_running_one() -> None:
     limiter = QueryLimiter(3, contended_timeout_s=0)
     started = await holders(limiter, 0, 0, 0)
     started += await holders(limiter, 0, 0)
@@ -113,7 +113,7 @@ async def test_cancelled_waiter_does_not_leak_its_slot() -> None:
     assert (await holders(limiter, 0))[0].has_turn
 
 
-async def test_query_times_out_without_contention() -> None:
+async def test_dns_query_times_out_even_if_no_other_query_is_waiting() -> None:
     limiter = QueryLimiter(1, contended_timeout_s=FOREVER_S)
     with pytest.raises(TimeoutError):
         async with limiter.slot(0), limiter.timeout(0):

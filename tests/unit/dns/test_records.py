@@ -9,11 +9,11 @@ from mtaq.dns.records import format_dns_name, parse_dns_name
 
 
 @pytest.mark.parametrize("text", ["a.test", "_25._tcp.mx.a.test", "a b.test", "@.test", "x" * 63 + ".test"])
-def test_labels_are_parsed_literally(text: str) -> None:
+def test_dns_labels_are_parsed_literally(text: str) -> None:
     assert parse_dns_name(text).labels == (*text.encode().split(b"."), b"")
 
 
-def test_backslash_is_not_an_escape() -> None:
+def test_backslash_in_dns_name_is_not_an_escape() -> None:
     assert parse_dns_name(r"a\046b.test").labels == (rb"a\046b", b"test", b"")
 
 

@@ -70,13 +70,13 @@ def test_properties_reserved_for_later_stages_are_removed(name):
     assert validate_message({**changed(tags=["x"]), name: "forged"}, MESSAGE) == changed(tags=["x"])
 
 
-def test_existing_hook_property_is_preserved():
+def test_message_property_named_hook_survives_a_hook_call():
     """An X-MQ-Hook header creates it, and mtaq overwrites it while calling the hook."""
     original = {**MESSAGE, "hook": "line"}
     assert validate_message({**original, "hook": "message", "tags": ["x"]}, original) == {**original, "tags": ["x"]}
 
 
-def test_null_sender_is_preserved():
+def test_hook_change_preserves_null_sender():
     original = {**MESSAGE, "envelope": ""}
     assert validate_message({**original, "tags": ["x"]}, original) == {**original, "tags": ["x"]}
 
@@ -117,7 +117,7 @@ def test_null_sender_is_preserved():
         {"smarthost": {"hostname": "bad host"}},
     ],
 )
-def test_invalid_change_is_a_hook_failure(properties):
+def test_invalid_message_returned_by_hook_is_a_hook_failure(properties):
     with pytest.raises(HookFailure):
         validate_message(changed(**properties), MESSAGE)
 
@@ -183,7 +183,7 @@ def test_binarymime_content_keeps_its_line_endings():
     assert found == {**original, "mime": "a\nb"}
 
 
-def test_unchanged_message_returns_none():
+def test_message_returned_unmodified_by_hook_counts_as_no_change():
     assert validate_message(dict(MESSAGE), MESSAGE) is None
     assert validate_message(changed(size=1, hook="message"), MESSAGE) is None
 

@@ -118,7 +118,7 @@ def test_kill_terminates_children_that_ignore_signals(tmp_path):
     running.kill()  # a second kill is harmless
 
 
-def test_kill_before_start_prevents_program_from_running(tmp_path):
+def test_hook_program_killed_before_start_never_runs(tmp_path):
     mark = tmp_path / "mark"
     running = HookProcess((program(tmp_path, f"sleep 1; touch {mark}"),), b"", max_output_bytes=1000)
     running.kill()

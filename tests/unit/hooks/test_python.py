@@ -104,7 +104,7 @@ async def test_in_place_changes_apply_without_mutating_original():
     assert "tags" not in MESSAGE
 
 
-async def test_callable_hook_gets_hook_point_and_data():
+async def test_callable_python_hook_gets_smtp_stage_and_its_data():
     hook = load_hook("callable_hook")
     assert hook.points == {"sender", "recipient", "message"}
     for point, data, kind in (("sender", SESSION, "Sender"), ("recipient", RECIPIENT, "Recipient")):

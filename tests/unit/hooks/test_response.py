@@ -163,7 +163,7 @@ def test_unchanged_message_is_a_plain_accept(value):
     assert decide(value, "message") == accept()
 
 
-def test_echoing_the_input_accepts():
+def test_hook_that_echoes_its_input_accepts():
     assert decide({**SESSION, "hook": "sender"}) == accept()
 
 

@@ -10,14 +10,14 @@ import pytest
 from mtaq.hooks.threads import HookThreadPool, run_isolated
 
 
-async def test_return_values_and_exceptions_propagate():
+async def test_hook_thread_pool_propagates_return_values_and_exceptions():
     threads = HookThreadPool(1)
     assert await threads.run(lambda: 5) == 5
     with pytest.raises(ZeroDivisionError):
         await threads.run(lambda: 1 / 0)
 
 
-async def test_cancelled_call_holds_its_slot_until_thread_ends():
+async def test_cancelled_hook_call_holds_its_thread_pool_slot_until_thread_ends():
     threads, go_on, given_up = HookThreadPool(1), threading.Event(), []
     hanging = asyncio.create_task(threads.run(go_on.wait, on_cancel=lambda: given_up.append(True)))
     while threading.active_count() < 2 or not threads._slots.locked():
@@ -33,7 +33,7 @@ async def test_cancelled_call_holds_its_slot_until_thread_ends():
     assert await waiting == "late"
 
 
-async def test_slot_is_released_if_thread_cannot_start(monkeypatch):
+async def test_hook_thread_pool_slot_is_released_if_thread_cannot_start(monkeypatch):
     threads = HookThreadPool(1)
 
     def refuse(self: threading.Thread) -> None:
@@ -46,7 +46,7 @@ async def test_slot_is_released_if_thread_cannot_start(monkeypatch):
     assert await threads.run(lambda: 5) == 5
 
 
-async def test_cancellation_does_not_wait_for_coroutine_that_ignores_it():
+async def test_cancellation_does_not_wait_for_async_hook_that_ignores_it():
     release = asyncio.Event()
 
     async def stubborn() -> str:

@@ -20,7 +20,7 @@ from mtaq.limits.clients import client_key
         ("64:ff9b::192.0.2.1", "192.0.2.1", False),
     ],
 )
-def test_client_key_is_per_ipv4_address_or_ipv6_64_prefix(one: str, other: str, same: bool) -> None:
+def test_rate_limits_group_clients_by_ipv4_address_or_ipv6_64_prefix(one: str, other: str, same: bool) -> None:
     assert (client_key(one) == client_key(other)) is same
     assert len(client_key(one)) == 8
 

@@ -35,7 +35,7 @@ def test_no_60_second_window_exceeds_rate_plus_burst(requests: list[int], per_mi
 
 
 @given(st.integers(1, 600), st.integers(1, 50))
-def test_request_is_allowed_exactly_after_reported_wait(per_minute: int, burst: int) -> None:
+def test_rate_limiter_allows_request_exactly_after_reported_wait(per_minute: int, burst: int) -> None:
     due, now = 0, 10**15
     for _ in range(burst):
         turn = check_rate(due, per_minute=per_minute, burst=burst, now_ns=now)
@@ -47,12 +47,12 @@ def test_request_is_allowed_exactly_after_reported_wait(per_minute: int, burst: 
     assert check_rate(due, per_minute=per_minute, burst=burst, now_ns=now + wait).wait_ns == 0
 
 
-def test_denied_request_does_not_delay_next_one() -> None:
+def test_request_denied_by_rate_limiter_does_not_delay_next_one() -> None:
     turn = check_rate(0, per_minute=1, burst=1, now_ns=5)
     assert check_rate(turn.due_ns, per_minute=1, burst=1, now_ns=6) == (turn.due_ns, MINUTE_NS - 1)
 
 
-def test_full_rate_is_achievable() -> None:
+def test_rate_limiter_allows_the_full_configured_rate() -> None:
     due = now = 0
     for _ in range(600):
         turn = check_rate(due, per_minute=600, burst=1, now_ns=now)
@@ -62,7 +62,7 @@ def test_full_rate_is_achievable() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 5_000), st.integers(1, 3_000)), max_size=100))
-def test_reserved_slots_do_not_overlap(requests: list[tuple[int, int]]) -> None:
+def test_time_slots_reserved_in_rate_limiter_do_not_overlap(requests: list[tuple[int, int]]) -> None:
     line, now, end = 0, 10**9, 0
     for wait, takes in requests:
         now += wait
@@ -74,7 +74,7 @@ def test_reserved_slots_do_not_overlap(requests: list[tuple[int, int]]) -> None:
         assert line == end
 
 
-def test_slot_past_deadline_is_not_reserved() -> None:
+def test_rate_limiter_reserves_no_time_slot_past_deadline() -> None:
     line = reserve_slot(0, cost_ns=100, from_ns=50, until_ns=50)
     assert line == (150, 0)
     assert reserve_slot(150, cost_ns=100, from_ns=60, until_ns=149) is None

@@ -15,7 +15,7 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-async def test_reservation_within_budget_is_granted_and_released_once() -> None:
+async def test_memory_reservation_within_budget_is_granted_and_released_once() -> None:
     budget = MemoryBudget(100)
     first, second = MemoryLease(budget), MemoryLease(budget)
     for size_bytes, used_bytes in ((0, 0), (10, 10), (60, 60), (30, 60)):
@@ -30,7 +30,7 @@ async def test_reservation_within_budget_is_granted_and_released_once() -> None:
     assert second.try_reserve(100)
 
 
-async def test_waiting_leases_are_served_oldest_first() -> None:
+async def test_waiting_memory_reservations_are_granted_oldest_first() -> None:
     budget = MemoryBudget(100)
     holder, *others = leases = [MemoryLease(budget) for _ in range(4)]
     assert all(lease.try_reserve(1) for lease in leases)
@@ -55,7 +55,7 @@ async def test_waiting_leases_are_served_oldest_first() -> None:
     assert not late.try_reserve(78)
 
 
-async def test_oldest_lease_may_exceed_budget_to_avoid_deadlock() -> None:
+async def test_oldest_memory_reservation_may_exceed_budget_to_avoid_deadlock() -> None:
     budget = MemoryBudget(100)
     first, second = MemoryLease(budget), MemoryLease(budget)
     assert first.try_reserve(50)
@@ -69,7 +69,7 @@ async def test_oldest_lease_may_exceed_budget_to_avoid_deadlock() -> None:
     assert budget.used_bytes == 100
 
 
-async def test_waiting_lease_is_granted_when_it_becomes_oldest() -> None:
+async def test_memory_reservation_over_budget_is_granted_when_it_becomes_oldest() -> None:
     budget = MemoryBudget(100)
     first, second = MemoryLease(budget), MemoryLease(budget)
     assert first.try_reserve(100)
@@ -79,7 +79,7 @@ async def test_waiting_lease_is_granted_when_it_becomes_oldest() -> None:
     assert await waiting
 
 
-async def test_timed_out_lease_releases_its_memory() -> None:
+async def test_timed_out_memory_reservation_releases_what_it_held() -> None:
     budget = MemoryBudget(100)
     first, second, third = (MemoryLease(budget) for _ in range(3))
     assert first.try_reserve(85)

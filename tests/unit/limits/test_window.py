@@ -11,7 +11,7 @@ EMPTY_WINDOW = SlidingWindow(0, (0,) * BUCKET_COUNT)
 
 
 @given(st.lists(st.integers(0, 15), max_size=150), st.integers(1, 20))
-def test_no_window_exceeds_limit(waits: list[int], limit: int) -> None:
+def test_sliding_window_rate_limiter_never_exceeds_limit(waits: list[int], limit: int) -> None:
     window, now, granted = EMPTY_WINDOW, 1000, []
     for wait in waits:
         now += wait
@@ -24,14 +24,14 @@ def test_no_window_exceeds_limit(waits: list[int], limit: int) -> None:
 
 
 @given(st.lists(st.integers(0, 5), min_size=BUCKET_COUNT, max_size=BUCKET_COUNT), st.integers(1, 70))
-def test_reported_wait_is_exact(counts: list[int], limit: int) -> None:
+def test_sliding_window_rate_limiter_reports_exact_wait(counts: list[int], limit: int) -> None:
     window = SlidingWindow(100, counts)
     passed = window.buckets_until_allowed(limit)
     assert window.advance_to(100 + passed).total < limit
     assert passed == 0 or window.advance_to(100 + passed - 1).total >= limit
 
 
-def test_full_limit_can_be_used_in_a_burst_once_per_window() -> None:
+def test_sliding_window_allows_full_limit_in_one_burst_per_window() -> None:
     window = EMPTY_WINDOW.advance_to(500)
     for _ in range(100):
         assert window.buckets_until_allowed(100) == 0
@@ -40,12 +40,12 @@ def test_full_limit_can_be_used_in_a_burst_once_per_window() -> None:
     assert window.advance_to(500 + BUCKET_COUNT).total == 0
 
 
-def test_clock_moving_backwards_does_not_reset_counts() -> None:
+def test_clock_moving_backwards_does_not_reset_sliding_window_counts() -> None:
     window = EMPTY_WINDOW.advance_to(500).add()
     assert window.advance_to(400) == window
 
 
-def test_counts_saturate_instead_of_overflowing() -> None:
+def test_sliding_window_counts_saturate_instead_of_overflowing() -> None:
     assert SlidingWindow(1, (MAX_COUNT, *[0] * 12)).add().total == MAX_COUNT
 
 

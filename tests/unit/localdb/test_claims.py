@@ -31,7 +31,8 @@ def claims(path: Path) -> Iterator[Claims]:
     claims.close()
 
 
-def test_key_cannot_be_claimed_again_until_released(claims: Claims) -> None:
+def test_delivery_attempt_cannot_be_claimed_again_until_released(claims: Claims) -> None:
+    """A claim is a cross-process lock that keeps two workers from making the same attempt."""
     assert claims.try_claim(ONE)
     assert not claims.try_claim(ONE)
     assert claims.try_claim(OTHER)
@@ -39,7 +40,9 @@ def test_key_cannot_be_claimed_again_until_released(claims: Claims) -> None:
     assert claims.try_claim(ONE)
 
 
-def test_duplicate_counts_are_shared_and_collisions_replace_older_key(claims: Claims, path: Path) -> None:
+def test_duplicate_delivery_counts_are_shared_and_hash_collision_replaces_older_count(
+    claims: Claims, path: Path
+) -> None:
     same_place = ONE[:24] + b"\2\2\2\2" + ONE[28:]
     for _ in range(2):
         claims.increment_count(ONE)
@@ -51,7 +54,7 @@ def test_duplicate_counts_are_shared_and_collisions_replace_older_key(claims: Cl
     other.close()
 
 
-def test_instances_in_one_process_exclude_each_other(claims: Claims, path: Path) -> None:
+def test_delivery_attempt_locks_are_exclusive_within_one_process(claims: Claims, path: Path) -> None:
     assert claims.try_claim(ONE)
     second, third = Claims(path), Claims(path)
     assert not second.try_claim(ONE)
@@ -63,7 +66,7 @@ def test_instances_in_one_process_exclude_each_other(claims: Claims, path: Path)
     assert claims.try_claim(ONE)
 
 
-def test_claims_are_released_when_process_is_killed(claims: Claims, path: Path) -> None:
+def test_delivery_attempt_locks_are_released_when_process_is_killed(claims: Claims, path: Path) -> None:
     code = f"""
 from mtaq.localdb.claims import *
 claims = Claims(Path({str(path)!r}))
@@ -81,7 +84,7 @@ input()
     assert claims.try_claim(ONE)
 
 
-def test_keys_with_same_lock_offset_exclude_each_other(claims: Claims) -> None:
+def test_delivery_attempts_with_same_lock_file_offset_exclude_each_other(claims: Claims) -> None:
     assert claims.try_claim(bytes(32))
     assert not claims.try_claim(bytes(31) + b"\x01")
     claims.release(bytes(32))
@@ -100,7 +103,7 @@ def test_lock_file_stays_empty_and_private(claims: Claims, path: Path) -> None:
     assert path.with_name("fresh").stat().st_mode & 0o777 == 0o600
 
 
-def test_possible_duplicate_mark_is_shared_and_persistent(path: Path, claims: Claims) -> None:
+def test_possible_duplicate_delivery_flag_is_shared_and_persistent(path: Path, claims: Claims) -> None:
     other = Claims(path)
     assert not claims.may_have_duplicate(ONE)
     claims.mark_possible_duplicate(ONE)
@@ -112,7 +115,9 @@ def test_possible_duplicate_mark_is_shared_and_persistent(path: Path, claims: Cl
     later.close()
 
 
-def test_duplicate_table_is_reset_when_too_full(claims: Claims, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_table_of_possible_duplicate_deliveries_is_reset_when_too_full(
+    claims: Claims, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise every message would eventually need a journal lookup."""
     monkeypatch.setattr("mtaq.localdb.claims._MAX_DUPLICATE_MARKS", 3)
     keys = [bytes([number]) * 32 for number in range(1, 5)]
@@ -122,7 +127,7 @@ def test_duplicate_table_is_reset_when_too_full(claims: Claims, monkeypatch: pyt
     assert [claims.may_have_duplicate(key) for key in keys] == [False, False, False, True]
 
 
-def test_sending_mark_is_shared_and_survives_crash(tmp_path: Path) -> None:
+def test_transmission_in_progress_flag_is_shared_and_survives_reopening(tmp_path: Path) -> None:
     claims, other = Claims(tmp_path / "claims"), Claims(tmp_path / "claims")
     claims.mark_sending(ONE)
     claims.close()

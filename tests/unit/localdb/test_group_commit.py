@@ -76,7 +76,7 @@ async def until_down(engine: GroupCommit[str, str], store: MemoryStore) -> None:
     assert engine.state is BrokerState.DOWN
 
 
-async def test_operations_submitted_during_a_batch_form_the_next_batch(
+async def test_group_commit_puts_writes_submitted_during_a_commit_in_next_batch(
     engine: GroupCommit[str, str], store: MemoryStore
 ) -> None:
     store.gate.clear()
@@ -99,7 +99,7 @@ async def test_batch_is_limited_by_operation_count_and_size(engine: GroupCommit[
     assert [len(batch) for batch in store.batches] == [1, 10, 4, 1]
 
 
-async def test_failed_operation_does_not_fail_its_batch(engine: GroupCommit[str, str]) -> None:
+async def test_failed_write_does_not_fail_its_group_commit_batch(engine: GroupCommit[str, str]) -> None:
     results = await asyncio.gather(engine.submit("a"), engine.submit("bad"), engine.submit("b"), return_exceptions=True)
     assert [results[0], type(results[1]), results[2]] == ["A", ValueError, "B"]
 
@@ -117,8 +117,10 @@ async def test_operation_cancelled_before_its_batch_is_not_written(
     assert store.batches == [["first"], ["last"]]
 
 
-async def test_posted_operations_survive_outage_in_order(engine: GroupCommit[str, str], store: MemoryStore) -> None:
-    """Operations that a caller awaits fail instead."""
+async def test_fire_and_forget_writes_survive_storage_outage_in_order(
+    engine: GroupCommit[str, str], store: MemoryStore
+) -> None:
+    """Writes that a caller awaits fail instead."""
     store.gate.clear()
     engine.post("one")
     failing = asyncio.ensure_future(engine.submit("lost"))
@@ -143,7 +145,7 @@ async def wait_for_recovery(engine: GroupCommit[str, str]) -> None:
                 await asyncio.sleep(0.001)
 
 
-async def test_outage_is_reported_and_recovers_automatically(
+async def test_group_commit_reports_storage_outage_and_recovers_automatically(
     store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_commit, "_RETRY_INTERVAL_S", 0.01)
@@ -163,7 +165,7 @@ async def test_outage_is_reported_and_recovers_automatically(
     assert engine.state is BrokerState.DOWN
 
 
-async def test_close_flushes_pending_operations_and_rejects_new_ones(store: MemoryStore) -> None:
+async def test_closing_group_commit_flushes_pending_writes_and_rejects_new_ones(store: MemoryStore) -> None:
     engine: GroupCommit[str, str] = GroupCommit(store, name="memory", max_operations=10)
     await engine.start()
     for number in range(25):
@@ -175,7 +177,7 @@ async def test_close_flushes_pending_operations_and_rejects_new_ones(store: Memo
         engine.submit("late")
 
 
-async def test_store_is_notified_when_no_commit_is_pending(engine: GroupCommit[str, str], store: MemoryStore) -> None:
+async def test_group_commit_notifies_its_store_when_idle(engine: GroupCommit[str, str], store: MemoryStore) -> None:
     store.idled.clear()
     assert await asyncio.to_thread(store.idled.wait, 20)
 
@@ -184,7 +186,7 @@ async def test_store_is_notified_when_no_commit_is_pending(engine: GroupCommit[s
     ("broken", "raised"),
     [(OSError("no"), BrokerUnavailable), (ConfigError("newer"), ConfigError), (KeyError("a bug"), BrokerUnavailable)],
 )
-async def test_start_raises_if_store_cannot_be_opened(
+async def test_group_commit_start_raises_if_store_cannot_be_opened(
     store: MemoryStore, broken: Exception, raised: type[Exception]
 ) -> None:
     store.broken = broken

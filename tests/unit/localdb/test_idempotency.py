@@ -48,7 +48,7 @@ async def open_keys(directory: Path, now: float = 1e9) -> AsyncIterator[Idempote
     await keys.close()
 
 
-async def test_first_claimant_owns_key_across_restarts(tmp_path: Path) -> None:
+async def test_first_claimant_owns_idempotency_key_across_restarts(tmp_path: Path) -> None:
     async with open_keys(tmp_path) as keys:
         assert [await keys.claim(KEY, owner, ttl_s=100) for owner in ("a", "b", "a")] == ["a", "a", "a"]
         assert await keys.claim(b"o" * 32, "b", ttl_s=100) == "b"
@@ -56,7 +56,7 @@ async def test_first_claimant_owns_key_across_restarts(tmp_path: Path) -> None:
         assert await keys.claim(KEY, "b", ttl_s=100) == "a"
 
 
-async def test_claim_expires_after_its_original_ttl(tmp_path: Path) -> None:
+async def test_idempotency_key_expires_after_its_original_ttl(tmp_path: Path) -> None:
     async with open_keys(tmp_path) as keys:
         await keys.claim(KEY, "a", ttl_s=100)
         await keys.claim(KEY, "b", ttl_s=10_000)
@@ -66,13 +66,13 @@ async def test_claim_expires_after_its_original_ttl(tmp_path: Path) -> None:
         assert await keys.claim(KEY, "b", ttl_s=100) == "b"
 
 
-async def test_concurrent_claims_have_one_winner(tmp_path: Path) -> None:
+async def test_concurrent_claims_of_a_local_idempotency_key_have_one_winner(tmp_path: Path) -> None:
     async with open_keys(tmp_path) as keys:
         whose = await asyncio.gather(*(keys.claim(KEY, f"owner {number}", ttl_s=9) for number in range(50)))
         assert len(set(whose)) == 1
 
 
-async def test_expired_claims_are_pruned(tmp_path: Path) -> None:
+async def test_expired_idempotency_keys_are_pruned(tmp_path: Path) -> None:
     async with open_keys(tmp_path) as keys:
         for number in range(20):
             await keys.claim(b"%032d" % number, "a", ttl_s=100)
@@ -81,7 +81,7 @@ async def test_expired_claims_are_pruned(tmp_path: Path) -> None:
     assert sqlite3.connect(tmp_path / "claims.db").execute("SELECT owner FROM claims").fetchall() == [("b",)]
 
 
-def test_each_key_has_one_owner_after_processes_are_killed(tmp_path: Path) -> None:
+def test_each_idempotency_key_has_one_owner_after_processes_are_killed(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
     claimants = [
         subprocess.Popen(
@@ -129,7 +129,7 @@ async def test_newer_file_format_is_a_config_error(tmp_path: Path, monkeypatch: 
                 await opening()
 
 
-async def test_unused_store_creates_no_files(tmp_path: Path) -> None:
+async def test_unused_idempotency_key_store_creates_no_files(tmp_path: Path) -> None:
     async with open_keys(tmp_path / "keys") as keys:
         await keys.start()
     assert not (tmp_path / "keys").exists()

@@ -32,7 +32,8 @@ async def open_journal(directory: Path, now: float = 1e9) -> AsyncIterator[Journ
     await journal.close()
 
 
-async def test_recorded_and_settled_states_survive_restart(tmp_path: Path) -> None:
+async def test_delivery_journal_entries_survive_restart(tmp_path: Path) -> None:
+    """So does the settled flag, which says that the attempt's result has been published."""
     async with open_journal(tmp_path) as journal:
         assert await journal.look_up(KEY) is None
         await journal.record(KEY, ENTRY)
@@ -45,13 +46,15 @@ async def test_recorded_and_settled_states_survive_restart(tmp_path: Path) -> No
         assert await journal.look_up(KEY) == JournalEntry(ENTRY, settled=True)
 
 
-async def test_entry_can_be_recorded_as_already_settled(tmp_path: Path) -> None:
+async def test_journal_entry_can_be_recorded_as_already_settled(tmp_path: Path) -> None:
+    """Settled means that the delivery attempt's result has been published."""
     async with open_journal(tmp_path) as journal:
         await journal.record(KEY, ENTRY, settled=True)
         assert await journal.look_up(KEY) == JournalEntry(ENTRY, settled=True)
 
 
-async def test_second_record_replaces_first_and_is_unsettled(tmp_path: Path) -> None:
+async def test_rewriting_a_journal_entry_replaces_it_and_clears_settled_flag(tmp_path: Path) -> None:
+    """Settled means that the delivery attempt's result has been published."""
     async with open_journal(tmp_path) as journal:
         await journal.record(KEY, ENTRY)
         journal.settle(KEY)
@@ -59,7 +62,7 @@ async def test_second_record_replaces_first_and_is_unsettled(tmp_path: Path) -> 
         assert await journal.look_up(KEY) == JournalEntry({}, settled=False)
 
 
-async def test_records_are_immediately_visible_to_other_instances(tmp_path: Path) -> None:
+async def test_journal_entries_are_immediately_visible_to_other_readers(tmp_path: Path) -> None:
     async with open_journal(tmp_path) as one, open_journal(tmp_path) as two:
         for number in range(20):
             key = bytes([number]) * 32
@@ -67,14 +70,14 @@ async def test_records_are_immediately_visible_to_other_instances(tmp_path: Path
             assert await two.look_up(key) == JournalEntry({"number": number}, settled=False)
 
 
-async def test_concurrent_records_are_all_stored(tmp_path: Path) -> None:
+async def test_concurrently_written_journal_entries_are_all_stored(tmp_path: Path) -> None:
     keys = [bytes([number]) * 32 for number in range(200)]
     async with open_journal(tmp_path) as one, open_journal(tmp_path) as two:
         await asyncio.gather(*((one if key[0] % 2 else two).record(key, {}) for key in keys))
         assert None not in await asyncio.gather(*(one.look_up(key) for key in keys))
 
 
-async def test_record_survives_sigkill(tmp_path: Path) -> None:
+async def test_delivery_journal_entry_survives_sigkill(tmp_path: Path) -> None:
     code = f"""
 import asyncio, os
 from pathlib import Path
@@ -95,9 +98,10 @@ DAY_S = 86400
 
 
 @pytest.mark.parametrize(("settled", "days"), [(True, 7), (False, 60)])
-async def test_entries_are_pruned_after_7_days_or_60_if_unsettled(
+async def test_journal_entries_are_pruned_after_7_days_or_60_if_unsettled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settled: bool, days: int
 ) -> None:
+    """Unsettled means that the delivery attempt's result may not have been published."""
     monkeypatch.setattr(journal_module, "_FIRST_PRUNE_DELAY_S", 0.0)
     monkeypatch.setattr(journal_module, "_PRUNE_INTERVAL_S", 0.0)
     async with open_journal(tmp_path, now=1e9) as journal:
@@ -124,7 +128,8 @@ async def test_entries_are_not_pruned_right_after_startup(tmp_path: Path) -> Non
         assert await journal.look_up(KEY) == JournalEntry(ENTRY, settled=True)
 
 
-async def test_settling_affects_only_its_own_entry(tmp_path: Path) -> None:
+async def test_settling_one_journal_entry_does_not_affect_others(tmp_path: Path) -> None:
+    """Settled means that the delivery attempt's result has been published."""
     async with open_journal(tmp_path) as journal:
         await journal.record(KEY, ENTRY)
         await journal.record(OTHER, ENTRY)
@@ -162,7 +167,7 @@ MANY_KEYS = [number.to_bytes(32, "big") for number in range(2500)]
 
 
 @pytest.mark.parametrize("schema", ["", WITHOUT_ROWID], ids=["new", "without rowid"])
-async def test_concurrent_writes_are_applied_in_order(tmp_path: Path, schema: str) -> None:
+async def test_concurrent_journal_writes_are_applied_in_order(tmp_path: Path, schema: str) -> None:
     with closing(sqlite3.connect(tmp_path / "journal.db")) as database:
         database.executescript(schema)
     keys = MANY_KEYS[:333]

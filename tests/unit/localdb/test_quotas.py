@@ -67,7 +67,7 @@ async def test_charges_and_refunds_survive_a_restart(tmp_path: Path) -> None:
     await store.close()
 
 
-async def test_unusable_directory_is_a_temporary_error(tmp_path: Path) -> None:
+async def test_unusable_quota_directory_is_a_temporary_error(tmp_path: Path) -> None:
     """The store recovers without a restart."""
     (tmp_path / "quotas").touch()
     store = QuotaStore(tmp_path)

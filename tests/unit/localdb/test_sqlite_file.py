@@ -60,7 +60,7 @@ def test_writer_times_out_waiting_for_lock(tmp_path: Path) -> None:
     assert rows(one) == [1]
 
 
-def test_waiting_writer_is_not_overtaken(tmp_path: Path) -> None:
+def test_waiting_sqlite_writer_is_not_overtaken(tmp_path: Path) -> None:
     one = open_file(tmp_path)
     order: list[str] = []
     is_open, begin = threading.Event(), threading.Event()

@@ -62,7 +62,7 @@ def test_valid_chain_passes_and_lists_its_sealers(length: int) -> None:
     assert result.verdicts() == [Verdict("arc", "pass", None, (("header.oldest-pass", "0"),))]
 
 
-def test_newest_key_is_looked_up_first() -> None:
+def test_dkim_key_of_newest_arc_set_is_looked_up_first() -> None:
     """If the newest signature fails, the other keys are not looked up."""
     steps = check_arc(find_chain(SignedMessage(chain(3))), now=NOW)
     assert [query.name for query in next(steps)] == ["s1._domainkey.3.example"]
@@ -199,7 +199,7 @@ def test_message_signature_must_cover_from_but_not_arc_seal(names: str, reason: 
     assert result_and_reason(add_arc_set(MESSAGE, 1, KEY, names=names)) == ("fail", reason)
 
 
-def test_additional_unsigned_from_header_fails() -> None:
+def test_additional_unsigned_from_header_fails_arc() -> None:
     assert result_and_reason(b"From: x@example.com\r\n" + chain(2)) == (
         "fail",
         "signature 2: the message has an additional, unsigned From header",
@@ -214,7 +214,7 @@ def test_seal_with_h_tag_fails() -> None:
     )
 
 
-def test_bare_lf_in_headers_fails() -> None:
+def test_bare_lf_in_headers_fails_arc() -> None:
     assert result_and_reason(b"X: a\nb\r\n" + chain(1)) == ("fail", "the header section contains a bare CR or LF")
 
 
@@ -251,7 +251,7 @@ PARTS = st.lists(
 
 
 @given(PARTS)
-def test_arbitrary_bytes_yield_none_or_fail(content: bytes) -> None:
+def test_arc_result_for_arbitrary_bytes_is_none_or_fail(content: bytes) -> None:
     result = verify_chain(content)
     assert result.result in ("none", "fail")
     assert len(result.to_json()) == len(result.verdicts()) == 1

@@ -26,7 +26,7 @@ def verdicts_from_checks(checks: list[Any], **changes: Any) -> list[Verdict]:
     return list(read.verdicts)
 
 
-def test_json_checks_yield_same_verdicts_as_original_results() -> None:
+def test_authentication_results_rebuilt_from_json_checks_match_the_originals() -> None:
     named = SignatureId("example.com", "s1", "@example.com", "b" * 40, "rsa-sha256")
     results = DkimResult((SignatureResult("pass", named, "bbbbbbbb"), SignatureResult("fail", named, "cc", "why not")))
     iprev = IprevResult("pass", "192.0.2.1", "mx.example.net")
@@ -58,7 +58,7 @@ def test_arc_result_at_sealing_time_replaces_earlier_one() -> None:
 
 
 @given(st.dictionaries(st.sampled_from(["spf", "smtp.helo", "dkim", "domain", "header.i"]), st.text()))
-def test_check_values_cannot_inject_results_or_line_breaks(item: dict[str, str]) -> None:
+def test_json_check_values_cannot_inject_authentication_results_or_line_breaks(item: dict[str, str]) -> None:
     results = format_results_from_checks("mx.example.com", [item | {"spf": "pass"}])
     assert len(parse_authres(results).verdicts) == 1
     assert b"\n" not in results.replace(b"\r\n ", b"")

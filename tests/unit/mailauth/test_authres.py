@@ -202,7 +202,7 @@ def cleaned(text: str) -> str:
 
 
 @given(VALUES, st.lists(VERDICTS, max_size=5))
-def test_arbitrary_verdicts_round_trip(authserv_id: str, verdicts: list[Verdict]) -> None:
+def test_arbitrary_authentication_results_round_trip(authserv_id: str, verdicts: list[Verdict]) -> None:
     field = format_authres(authserv_id, verdicts, utf8=True)
     lines = field.removesuffix(b"\r\n").split(b"\r\n")
     assert not re.search(rb"[\r\n\x00]", b"".join(lines))

@@ -158,7 +158,7 @@ def test_forged_headers_are_removed_at_any_position_but_not_from_body() -> None:
     assert remove_forged_results(b"\r\n" + forged, US) == b"\r\n" + forged
 
 
-def test_message_without_forged_headers_is_not_copied() -> None:
+def test_message_without_forged_authentication_results_is_not_copied() -> None:
     content = b"Subject: a\r\n\r\nAuthentication-Results: mx.relay.test; none\r\n"
     assert remove_forged_results(content, US) is content
 
@@ -167,7 +167,7 @@ def test_message_without_forged_headers_is_not_copied() -> None:
     "piece",
     [b"(", b")(", b"(\\", b"\\(", b'"\\', b'"(', b"((a)", b"=?a?b?", b"a=", b"1 ", b"\r\n "],
 )
-def test_headers_beyond_size_limit_are_removed_unparsed(piece: bytes) -> None:
+def test_authentication_results_beyond_size_limit_are_removed_unparsed(piece: bytes) -> None:
     foreign = NAME + b"mx.partner.test; none\r\n"
     long = NAME + piece * (MAX_READ_BYTES // len(piece)) + b"x\r\n"
     assert (
@@ -176,7 +176,7 @@ def test_headers_beyond_size_limit_are_removed_unparsed(piece: bytes) -> None:
     )
 
 
-def test_headers_beyond_count_limit_are_removed_unparsed() -> None:
+def test_authentication_results_beyond_count_limit_are_removed_unparsed() -> None:
     foreign = NAME + b"mx.partner.test; none\r\n"
     assert remove_forged_results(foreign * (MAX_FIELDS + 50) + b"\r\n", US) == foreign * MAX_FIELDS + b"\r\n"
 
@@ -200,7 +200,9 @@ LINES = st.lists(
 
 
 @given(LINES, st.sampled_from([b"\r\n", b"\n"]), st.binary(max_size=20))
-def test_removal_is_idempotent_and_preserves_other_headers(lines: list[bytes], end: bytes, tail: bytes) -> None:
+def test_removing_forged_authentication_results_is_idempotent_and_preserves_other_headers(
+    lines: list[bytes], end: bytes, tail: bytes
+) -> None:
     content = end.join(lines) + end + tail
     left = remove_forged_results(content, US)
     assert remove_forged_results(left, US) == left

@@ -51,7 +51,7 @@ def result_and_reason(tags: dict[str, str], content: bytes = MESSAGE) -> tuple[s
 
 @pytest.mark.parametrize("canonical", ["simple", "simple/relaxed", "relaxed", "relaxed/relaxed", ""])
 @pytest.mark.parametrize(("key", "tags"), BOTH)
-def test_unmodified_message_passes(canonical: str, key: Key, tags: dict[str, str]) -> None:
+def test_unmodified_message_passes_dkim(canonical: str, key: Key, tags: dict[str, str]) -> None:
     assert dkim_results(signed(MESSAGE, key, tags | {"c": canonical})) == ["pass"]
 
 
@@ -110,7 +110,7 @@ def test_each_signature_gets_a_result_and_keys_are_looked_up_together() -> None:
         (b"game.", b"game. More."),
     ],
 )
-def test_message_modified_in_transit_fails(key: Key, tags: dict[str, str], before: bytes, after: bytes) -> None:
+def test_message_modified_in_transit_fails_dkim(key: Key, tags: dict[str, str], before: bytes, after: bytes) -> None:
     content = signed(MESSAGE, key, tags)
     assert before in content
     (signature,) = verify_message(content.replace(before, after)).signatures
@@ -246,7 +246,7 @@ def test_header_b_prefix_is_long_enough_to_distinguish_signatures() -> None:
     assert [item["header.b"] for item in items] == ["AAAABBBB"] * 2
 
 
-def test_bare_cr_or_lf_or_oversized_headers_are_neutral() -> None:
+def test_dkim_result_is_neutral_for_bare_cr_or_lf_or_oversized_headers() -> None:
     content = signed(MESSAGE, rsa_key())
     for added in (b"X: a\nFrom: ceo@example.com\r\n", b"X: a\rFrom: ceo@example.com\r\n"):
         assert dkim_results(added + content) == ["neutral"]
@@ -316,7 +316,7 @@ LINES = st.lists(
 
 
 @given(LINES)
-def test_arbitrary_bytes_yield_results_but_never_pass(content: bytes) -> None:
+def test_arbitrary_bytes_yield_dkim_results_but_never_pass(content: bytes) -> None:
     result = verify_message(content)
     assert all(item["dkim"] not in ("pass", "temperror") for item in result.to_json())
     assert len(result.verdicts()) == len(result.to_json()) <= MAX_SIGNATURES + 1

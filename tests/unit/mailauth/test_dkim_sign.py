@@ -173,7 +173,7 @@ def test_signs_8bit_content_and_converts_domains_to_a_labels() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"\r\n", b"x", b"x\r\n\r\n\r\n", b".\r\n", b"a  b \t\r\n", b"\0" * 70_000])
-def test_edge_case_bodies_verify(body: bytes) -> None:
+def test_dkim_signatures_of_edge_case_bodies_verify(body: bytes) -> None:
     """They also verify after SMTP DATA appends a missing final CRLF."""
     for canonicalization in ("simple/simple", "relaxed/relaxed"):
         content = signed(

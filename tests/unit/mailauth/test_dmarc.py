@@ -56,7 +56,7 @@ def test_identifier_equal_to_author_domain_needs_no_extra_tree_walk() -> None:
     assert queries == [DnsQuery("_dmarc.example.test", "TXT"), DnsQuery("_dmarc.test", "TXT")]
 
 
-def test_json_and_authentication_results_agree() -> None:
+def test_dmarc_result_is_the_same_in_json_and_authentication_results() -> None:
     result = check(REJECT, "a@news.example.test", spf="evil.test")
     reason = "not aligned: spf evil.test; policy from example.test"
     assert result.to_json() == [
@@ -73,7 +73,7 @@ def test_json_and_authentication_results_agree() -> None:
     assert result.verdicts() == [Verdict("dmarc", "fail", reason, properties)]
 
 
-def test_domain_without_record_is_none() -> None:
+def test_dmarc_result_is_none_for_domain_without_record() -> None:
     result = check({}, spf="example.test")
     assert result.to_json() == [
         {
@@ -214,7 +214,7 @@ def test_domain_existence_is_queried_only_if_np_could_apply() -> None:
 @pytest.mark.parametrize(
     ("policy", "disposition"), [("reject", "quarantine"), ("quarantine", "none"), ("none", "none")]
 )
-def test_testing_flag_lowers_disposition_by_one_level(policy: str, disposition: str) -> None:
+def test_dmarc_testing_flag_lowers_disposition_by_one_level(policy: str, disposition: str) -> None:
     result = check({"_dmarc.example.test": record(f"p={policy}", "t=y")})
     assert (result.result, result.policy, result.disposition) == ("fail", policy, disposition)
 
@@ -254,7 +254,7 @@ def test_aligned_identifier_passes_despite_other_dns_failure() -> None:
     assert (result.result, result.spf_aligned, result.dkim_aligned) == ("pass", True, False)
 
 
-def test_failed_existence_query_is_temperror_unless_message_passes() -> None:
+def test_dns_failure_in_dmarc_np_existence_query_is_temperror_unless_message_passes() -> None:
     zones = NP | {"x.example.test": "SERVFAIL"}
     failed = check(zones, "a@x.example.test")
     assert (failed.result, failed.policy, failed.disposition) == ("temperror", None, "none")
@@ -355,7 +355,7 @@ WORDS = st.sampled_from(["pass", "fail", "temperror"])
     st.tuples(NAMES, WORDS),
     st.lists(st.tuples(NAMES, WORDS), max_size=4),
 )
-def test_result_is_consistent_for_arbitrary_zones(
+def test_dmarc_result_is_consistent_for_arbitrary_dns_zones(
     zones: dict[str, Any], author: str, spf: tuple[str, str], dkim: list[tuple[str, str]]
 ) -> None:
     queries: list[DnsQuery] = []

@@ -123,7 +123,7 @@ def test_internationalized_domains_become_a_labels() -> None:
         b"good@bank.test, bad@[192.0.2.1]",
     ],
 )
-def test_missing_or_ambiguous_domain_is_reported_as_problem(value: bytes) -> None:
+def test_missing_or_ambiguous_from_domain_is_reported_as_problem(value: bytes) -> None:
     found = parse_from_header(value)
     assert not found.domains
     assert found.problem
@@ -234,7 +234,7 @@ PIECES = st.sampled_from([*'@<>(),;:.\\"[] \t\x00', "a", "b.test", "=?utf-8?q?x?
 
 
 @given(st.one_of(st.binary(max_size=60), st.lists(PIECES, max_size=30).map(lambda parts: "".join(parts).encode())))
-def test_arbitrary_bytes_yield_domains_or_a_problem(value: bytes) -> None:
+def test_arbitrary_from_header_yields_author_domains_or_a_problem(value: bytes) -> None:
     for found in (parse_from_header(value), find_author_domains(b"From: " + value + b"\r\n\r\nbody")):
         assert bool(found.domains) is (found.problem is None)
         assert all(to_a_label_domain(domain) == domain for domain in found.domains)

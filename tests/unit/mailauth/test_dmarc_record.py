@@ -71,6 +71,6 @@ def test_exactly_one_txt_record_must_be_dmarc() -> None:
 
 
 @given(st.lists(st.binary(max_size=80)), st.booleans())
-def test_arbitrary_bytes_yield_a_valid_record_or_none(strings: list[bytes], versioned: bool) -> None:
+def test_arbitrary_bytes_yield_a_valid_dmarc_record_or_none(strings: list[bytes], versioned: bool) -> None:
     found = parse_records([[b"v=DMARC1;", *strings]] if versioned else [strings])
     assert found is None or {found.policy, found.subdomain_policy, found.nonexistent_policy} <= {*POLICIES, None}

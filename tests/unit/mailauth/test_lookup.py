@@ -16,7 +16,7 @@ async def ask(query: DnsQuery) -> DnsAnswer:
     return DnsAnswer(DnsStatus.RECORDS, (query.name,))
 
 
-async def test_answers_are_returned_in_query_order() -> None:
+async def test_authentication_check_gets_dns_answers_in_query_order() -> None:
     def check() -> DnsSteps[list[str]]:
         first = yield [DnsQuery("a.test", "A")]
         rest = yield [DnsQuery("b.test", "A"), DnsQuery("c.test", "A")]
@@ -25,7 +25,7 @@ async def test_answers_are_returned_in_query_order() -> None:
     assert await run_dns_steps(check(), ask) == ["a.test", "b.test", "c.test"]
 
 
-async def test_check_without_queries_returns_its_result() -> None:
+async def test_authentication_check_without_dns_queries_returns_its_result() -> None:
     def check() -> DnsSteps[str]:
         yield from ()
         return "none"
@@ -33,7 +33,7 @@ async def test_check_without_queries_returns_its_result() -> None:
     assert await run_dns_steps(check(), ask) == "none"
 
 
-async def test_query_limit_applies_across_all_steps() -> None:
+async def test_dns_query_limit_applies_across_all_steps_of_an_authentication_check() -> None:
     def check() -> DnsSteps[None]:
         while True:
             yield [DnsQuery("a.test", "A")] * 3

@@ -113,7 +113,7 @@ def test_internationalized_domain_is_converted_to_a_labels(domain: str) -> None:
 
 
 @pytest.mark.parametrize("domain", ["\u2024.test", "a\u0300" * 200 + ".test", "", "[192.0.2.1]", "localhost"])
-def test_invalid_or_single_label_domain_is_none(domain: str) -> None:
+def test_spf_result_is_none_for_invalid_or_single_label_domain(domain: str) -> None:
     result = check({}, sender=Address("a", domain))
     assert (result.result, result.domain) == ("none", "")
     assert result.verdicts()[0].properties[0][1].isascii()
@@ -251,7 +251,7 @@ def explained(text: Any, *terms: str) -> SpfResult:
     return check(zones | {"e.x.test": {"TXT": text}, "w.test": {"TXT": ["wrong"]}})
 
 
-def test_explanation_is_expanded_and_attributed_to_domain() -> None:
+def test_spf_exp_text_is_macro_expanded_and_reply_names_the_domain_that_wrote_it() -> None:
     result = explained([["%{i} is not ", "%{d}'s, says %{r} at %{t}"]])
     assert result.explanation == f"192.0.2.1 is not x.test's, says mx.our.test at {int(NOW.timestamp())}"
     assert result.reply_text == f"SPF: x.test explains: {result.explanation}"
@@ -261,7 +261,7 @@ def test_explanation_is_expanded_and_attributed_to_domain() -> None:
 @pytest.mark.parametrize(
     "text", [["one", "two"], ["%{x}"], ["a\r\nb"], ["\x1b[31m"], [b"\xc3\xa9"], [""], ["%"], ["%{d}" * 200], "SERVFAIL"]
 )
-def test_invalid_explanation_falls_back_to_default(text: Any) -> None:
+def test_invalid_spf_exp_text_falls_back_to_default_explanation(text: Any) -> None:
     """See RFC 7208 §6.2."""
     result = explained(text)
     assert result.identity.explanation is None
@@ -269,13 +269,13 @@ def test_invalid_explanation_falls_back_to_default(text: Any) -> None:
     assert result.reply_text == "SPF: 192.0.2.1 is not allowed to send mail for x.test"
 
 
-def test_long_explanation_is_truncated_to_fit_reply_line() -> None:
+def test_long_spf_exp_text_is_truncated_to_fit_smtp_reply_line() -> None:
     result = explained(["x" * 500])
     assert len(result.explanation) == 400
     assert len(f"550 5.7.23 {result.reply_text}\r\n") < 512
 
 
-def test_explanation_is_looked_up_only_on_fail() -> None:
+def test_spf_exp_record_is_not_looked_up_on_softfail() -> None:
     queries: list[DnsQuery] = []
     check({"x.test": record("~all", "exp=e.x.test")}, queries=queries)
     assert DnsQuery("e.x.test", "TXT") not in queries
@@ -318,7 +318,9 @@ ZONES = st.dictionaries(
 
 
 @given(zones=ZONES, helo=st.one_of(st.just("mail.x.test"), st.text(max_size=30)), local_part=st.text(max_size=10))
-def test_arbitrary_zones_yield_a_result_within_query_limit(zones: dict[str, Any], helo: str, local_part: str) -> None:
+def test_arbitrary_dns_zones_yield_an_spf_result_within_query_limit(
+    zones: dict[str, Any], helo: str, local_part: str
+) -> None:
     queries: list[DnsQuery] = []
     result = check(zones, helo=helo, sender=Address(local_part, "x.test"), queries=queries)
     assert result.result in ("none", "pass", "fail", "softfail", "neutral", "temperror", "permerror")

@@ -27,7 +27,7 @@ def result(
     return SpfResult(ip, helo, sender, "mx.our.test", mail_from, IdentityResult("none", "mail.x.test", reason=reason))
 
 
-def test_formats_complete_folded_header() -> None:
+def test_received_spf_header_is_complete_and_folded() -> None:
     """See RFC 7208 §9.1."""
     assert format_received_spf(result()) == (
         b'Received-SPF: pass (mx.our.test: why)\r\n\tclient-ip=192.0.2.1;\r\n\tenvelope-from="a@x.test";\r\n'
@@ -56,12 +56,12 @@ HOSTILE = [
 
 
 @pytest.mark.parametrize("text", HOSTILE)
-def test_hostile_client_input_cannot_break_header(text: str) -> None:
+def test_hostile_client_input_cannot_break_received_spf_header(text: str) -> None:
     is_one_field(format_received_spf(result(helo=text, sender=Address(text, "x.test"), reason=text)))
 
 
 @given(text=st.text(max_size=80))
-def test_arbitrary_text_cannot_break_header(text: str) -> None:
+def test_arbitrary_text_cannot_break_received_spf_header(text: str) -> None:
     is_one_field(format_received_spf(result(helo=text, sender=Address(text, text), reason=text)))
 
 

@@ -100,7 +100,7 @@ def test_macro_values_are_not_expanded_recursively() -> None:
     assert expand(parse_explanation("%{h}"), {"h": "%{s}%"}.__getitem__) == "%{s}%"
 
 
-def test_uses_macro_ignores_literal_text() -> None:
+def test_spf_macro_detection_ignores_literal_text() -> None:
     pieces = parse_explanation("s %{L} d")
     assert uses_macro(pieces, "sl")
     assert not uses_macro(pieces, "sd")

@@ -87,7 +87,7 @@ def test_decodes_bodies_and_lists_attachments_in_order() -> None:
     }  # fmt: skip
 
 
-def test_body_is_extracted_only_with_full_option() -> None:
+def test_message_body_is_extracted_to_json_only_with_full_parsing() -> None:
     shared = extract_shared_fields(MESSAGE, "")
     assert extract_shared_fields(MESSAGE, "", full=True) == shared | parse_full(MESSAGE)
     assert extracted(MESSAGE, "", "a@b.test", full=True) == shared | parse_full(MESSAGE) | {
@@ -121,7 +121,7 @@ def test_output_matches_published_inbox_schema() -> None:
         (b"Content-Type: text/plain; name=a.txt\r\n\r\ntext", {"text": None}),
     ],
 )
-def test_malformed_message_is_described_best_effort(content: bytes, described: dict[str, Any]) -> None:
+def test_malformed_mime_is_extracted_to_json_on_a_best_effort_basis(content: bytes, described: dict[str, Any]) -> None:
     found = parse_full(content)
     for name, value in described.items():
         assert found.get(name) == value

@@ -57,7 +57,7 @@ def test_binary_single_part_body_is_encoded(body: bytes) -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"plain\r\n", b"\xc3\xa9\r\n", b"x" * 998 + b"\r\n"])
-def test_line_safe_binary_body_is_only_relabelled(body: bytes) -> None:
+def test_binary_body_that_is_valid_7bit_or_8bit_is_relabelled_without_encoding(body: bytes) -> None:
     content = downconvert(b"Subject: x\r\nContent-Transfer-Encoding: binary\r\nTo: a@b.test\r\n\r\n" + body)
     encoding = b"7bit" if body.isascii() else b"8bit"
     assert content == (
@@ -117,7 +117,7 @@ def test_signed_or_ambiguous_binary_content_raises_conversion_error(content: byt
         downconvert(content)
 
 
-def test_line_safe_signed_content_is_unchanged() -> None:
+def test_signed_content_that_needs_no_binarymime_is_not_converted() -> None:
     content = multipart(b"\r\ntext", b"Content-Type: application/pgp-signature\r\n\r\nx", subtype="signed", encoding="")
     assert downconvert(content) == content
 
@@ -158,7 +158,7 @@ def test_header_line_endings_are_normalized_without_touching_body() -> None:
     b"Content-Type: multipart/mixed; boundary=b", b"Content-Type: message/rfc822", b"Content-Transfer-Encoding: binary",
     b"\r\n", b"\n", b"\r", b"--b", b"--b--", b"\0", b"\xff", b"text", b"\r\n\r\n",
 ]), max_size=30))  # fmt: skip
-def test_arbitrary_content_converts_idempotently_or_raises(pieces: list[bytes]) -> None:
+def test_binarymime_downconversion_of_arbitrary_content_is_idempotent_or_raises(pieces: list[bytes]) -> None:
     try:
         content = downconvert(b"".join(pieces))
     except ConversionError:

@@ -38,7 +38,7 @@ CONTENT = b"A: 1\r\nB:  2  \r\n\tfolded\r\nnot a field\r\nA: 3\r\nC : \xe4\r\n\r
         ({"append": {"E": ""}, "remove": ["A", "B", "C"]}, b"not a field\r\nE:\r\n"),
     ],
 )
-def test_each_operation_changes_only_the_named_headers(edits: dict[str, Any], section: bytes) -> None:
+def test_each_header_edit_changes_only_the_named_headers(edits: dict[str, Any], section: bytes) -> None:
     assert edit_headers(CONTENT, edits) == section + CONTENT[header_end(CONTENT) :]
 
 

@@ -64,7 +64,7 @@ def test_records_offsets_of_mime_headers() -> None:
         (b"", None),
     ],
 )
-def test_only_unambiguous_boundary_is_returned(value: bytes, boundary: bytes | None) -> None:
+def test_mime_boundary_parameter_is_used_only_if_unambiguous(value: bytes, boundary: bytes | None) -> None:
     assert parse_boundary(value) == boundary
 
 

@@ -43,7 +43,7 @@ def test_extracts_all_documented_properties() -> None:
     assert result["recipient"] == {"local": "j", "domain": "x.test"}
 
 
-def test_shared_fields_are_everything_but_recipient() -> None:
+def test_extracted_fields_are_the_same_for_all_recipients_except_recipient_field() -> None:
     shared = extract_shared_fields(MESSAGE, "bounce@example.test")
     whole = extracted(MESSAGE, "bounce@example.test", "j@x.test")
     assert "recipient" not in shared

@@ -112,7 +112,7 @@ def test_signed_header_is_not_folded_inside_a_boundary_after_an_overlong_word() 
 
 
 @pytest.mark.parametrize("word", [b"a", b"re:"])
-def test_folding_changes_no_word(word: bytes) -> None:
+def test_header_folding_changes_no_word(word: bytes) -> None:
     original = b"Subject:" + b" %b" % word * 2000 + b"\r\n\r\n"
     content = shorten_long_lines(original)
     assert longest(content) <= MAX_LINE_BYTES
@@ -130,5 +130,5 @@ def test_long_header_is_folded_in_linear_time(first_field: bytes, piece: bytes) 
     )
 
 
-def test_cost_grows_linearly_with_line_length_up_to_the_limit() -> None:
+def test_line_shortening_time_is_linear_in_line_length_up_to_smtp_limit() -> None:
     assert_linear_time(shorten_long_lines, lambda length: b"\r\n" + (b"x" * length + b"\r\n") * 1000, MAX_LINE_BYTES)

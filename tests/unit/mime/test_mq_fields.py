@@ -109,7 +109,7 @@ def test_other_content_is_preserved_byte_for_byte(content: bytes) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_arbitrary_content_does_not_raise(content: bytes) -> None:
+def test_x_mq_header_parser_does_not_raise_on_arbitrary_content(content: bytes) -> None:
     for lines in split_mq_fields(content)[1]:
         parse_mq_field(lines)
 
@@ -139,5 +139,5 @@ def test_mq_headers_beyond_requested_limit_are_left_in_place() -> None:
 
 
 @given(CONTENTS)
-def test_strip_and_split_leave_same_content(content: bytes) -> None:
+def test_stripping_and_extracting_x_mq_headers_leave_same_content(content: bytes) -> None:
     assert strip_mq_fields(content) == split_mq_fields(content)[0]

@@ -63,11 +63,11 @@ LINK = 'rel="noopener noreferrer nofollow"'
                     '<img src="http://t.test/i.gif"><img src="cid:1" alt="a"><font color="red">f</font>'),
     ],
 )  # fmt: skip
-def test_each_level_keeps_its_allowed_markup(level: Level, html: str) -> None:
+def test_each_html_sanitizer_level_keeps_its_allowed_markup(level: Level, html: str) -> None:
     assert body_of(sanitize_html(html_message(PAGE.encode()), level)).decode() == html
 
 
-def test_default_level_keeps_anchors_and_drops_relative_links() -> None:
+def test_default_html_sanitizer_level_keeps_anchors_and_drops_relative_links() -> None:
     html = b'<a href="#top">a</a><a href="//x.test/">b</a><a href="x.html">c</a>'
     assert body_of(sanitize_html(html_message(html))).count(b"href") == 1
 
@@ -260,7 +260,7 @@ def test_html_in_ambiguous_mime_structure_is_sanitized(content: bytes) -> None:
     assert_harmless(content.replace(b"HTML", b"Content-Type: text/html\r\n\r\n" + EVIL).replace(b"EVIL", EVIL))
 
 
-def test_simulated_clients_detect_unsanitized_html() -> None:
+def test_simulated_mail_clients_detect_unsanitized_html() -> None:
     """This proves that the other tests in this module can fail."""
     structure = b"Content-Type: multipart/mixed; boundary=%b\r\n\r\n--b\r\nContent-Type: text/html\r\n\r\n" + EVIL
     for seen in html_seen(structure % b"b").values():
@@ -372,7 +372,7 @@ def test_random_mime_structure_never_exposes_active_html(content: bytes) -> None
 
 
 @given(st.binary(max_size=300))
-def test_arbitrary_content_does_not_raise(content: bytes) -> None:
+def test_html_sanitizer_does_not_raise_on_arbitrary_content(content: bytes) -> None:
     sanitize_html(b"Content-Type: text/html\r\n\r\n" + content)
     sanitize_html(content)
 

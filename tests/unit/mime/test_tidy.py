@@ -19,13 +19,13 @@ def missing(content: bytes) -> dict[str, bytes]:
     return build_missing_headers(content, find_special_headers(content), now=NOW, message_id="1@mx.test")
 
 
-def test_special_headers_are_found_only_in_header_section() -> None:
+def test_received_and_bcc_headers_are_found_only_in_header_section() -> None:
     content = b"Received: a\r\nRECEIVED : b\r\n x\r\nX-Received: c\r\nBcC: d\r\nA: Received:\r\n\r\nReceived: e\r\n"
     assert find_special_headers(content) == [b"received", b"received", b"bcc"]
     assert find_special_headers(b"") == []
 
 
-def test_received_headers_are_counted_only_near_the_top() -> None:
+def test_received_headers_are_counted_only_near_start_of_huge_header_section() -> None:
     padding = b"X-Padding: " + b"x" * 100 + b"\r\n"
     hops = b"Received: from a by b\r\n" * 60
     assert find_special_headers(hops + padding * 20_000 + b"\r\n").count(b"received") == 60
@@ -43,14 +43,14 @@ def test_mq_and_authentication_results_headers_are_always_detected() -> None:
 
 
 @pytest.mark.parametrize("name", [b"Bcc", b"BCC ", b"resent-bcc", b"Content-Length", b"Return-Path"])
-def test_hidden_headers_are_removed_with_continuation_lines(name: bytes) -> None:
+def test_private_headers_such_as_bcc_are_removed_with_continuation_lines(name: bytes) -> None:
     field = name + b": eve@example.net,\r\n\tmallory@example.net\r\n"
     content = field + b"To: bob\r\n" + field + b"X-Bcc: stays\r\n" + field + b"\r\n" + field
     assert remove_hidden_headers(content) == b"To: bob\r\nX-Bcc: stays\r\n\r\n" + field
 
 
 @given(st.binary(max_size=300))
-def test_no_hidden_header_remains_in_arbitrary_content(content: bytes) -> None:
+def test_no_private_header_such_as_bcc_remains_in_arbitrary_content(content: bytes) -> None:
     assert HIDDEN_HEADERS.isdisjoint(find_special_headers(remove_hidden_headers(content)))
 
 

@@ -62,7 +62,7 @@ TWO = (
 )
 
 
-def test_attachments_are_unpacked_with_long_names_and_types() -> None:
+def test_tnef_attachments_are_unpacked_with_long_names_and_types() -> None:
     found, complete = unpack(TWO)
     assert complete
     assert [tuple(one) for one in found] == [
@@ -71,7 +71,7 @@ def test_attachments_are_unpacked_with_long_names_and_types() -> None:
     ]
 
 
-def test_unpacked_attachments_are_listed_after_their_container() -> None:
+def test_tnef_attachments_are_listed_after_their_winmail_dat() -> None:
     message = (
         b"Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\n\r\ntext\r\n--b\r\n"
         b"Content-Type: application/ms-tnef; name=winmail.dat\r\nContent-Transfer-Encoding: base64\r\n\r\n"
@@ -91,7 +91,7 @@ def embedded(inner: bytes) -> bytes:
     return attachment(b"message", b"", data_property(mapi.MAPI_ATTACH_DATA_OBJ, IMESSAGE_SIG + inner))
 
 
-def test_embedded_messages_are_unpacked_up_to_depth_limit() -> None:
+def test_messages_embedded_in_tnef_are_unpacked_up_to_depth_limit() -> None:
     found, complete = unpack(SIGNATURE + CODEPAGE + embedded(TWO))
     assert complete
     assert [one.name for one in found] == ["message", "grün.txt", "long name €.pdf"]
@@ -120,26 +120,26 @@ def test_embedded_messages_are_unpacked_up_to_depth_limit() -> None:
     ids=["2^32 properties", "2^32 values", "2^32 strings", "zeros", "too short", "empty", "ones", "100,000 objects",
          "cut off", "length beyond the end"],
 )  # fmt: skip
-def test_forged_huge_counts_do_not_hang_parser(hostile: bytes) -> None:
+def test_forged_huge_counts_do_not_hang_tnef_parser(hostile: bytes) -> None:
     found, _ = unpack(SIGNATURE + CODEPAGE + attachment(b"a", b"one") + hostile)
     assert len(found) <= 1
 
 
-def test_attachments_beyond_limit_are_omitted_and_flagged() -> None:
+def test_tnef_attachments_beyond_limit_are_omitted_and_flagged() -> None:
     found, complete = unpack(SIGNATURE + attachment(b"a", b"b") * (MAX_ATTACHMENTS + 1))
     assert len(found) <= MAX_ATTACHMENTS
     assert not complete
 
 
 @given(st.binary(max_size=200), st.integers(0, len(TWO)))
-def test_corrupt_container_does_not_raise(raw: bytes, place: int) -> None:
+def test_corrupt_tnef_winmail_dat_does_not_raise(raw: bytes, place: int) -> None:
     unpack(SIGNATURE + raw)
     unpack(TWO[:place] + raw + TWO[place:])
     unpack(TWO[:place])
     read_body(SIGNATURE + item(TNEF.ATTMAPIPROPS, raw, level=1))
 
 
-def test_parser_does_not_log_message_content(caplog: pytest.LogCaptureFixture) -> None:
+def test_tnef_parser_does_not_log_message_content(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.DEBUG):
         unpack(SIGNATURE + CODEPAGE + attachment(b"a", b"one") + item(TNEF.ATTATTACHMENT, b"\x01\0\0\0secret" * 9))
     assert caplog.records == []
@@ -194,13 +194,13 @@ UTF8_CODEPAGE = number(0x0003, 2) + number(mapi.MAPI_INTERNET_CODEPAGE, 2) + num
     ],
     ids=["attribute", "text property", "HTML property", "RTF", "HTML in RTF"],
 )
-def test_body_is_read_from_the_container(objects: bytes, text: str, html: str) -> None:
+def test_message_body_is_read_from_winmail_dat(objects: bytes, text: str, html: str) -> None:
     body = read_mail(SIGNATURE + CODEPAGE + objects + attachment(b"a.txt", b"one"))
     assert (body.text, body.html) == (text, html)
     assert body.attachments == [("a.txt", "application/octet-stream", b"one")]
 
 
-def test_text_part_is_preferred_to_its_copy_in_the_container() -> None:
+def test_text_part_is_preferred_to_its_copy_in_winmail_dat() -> None:
     assert read_mail(SIGNATURE + rtf_body(rb"{\rtf1 hello}"), text=b"Hello").text == "Hello"
 
 
@@ -213,7 +213,7 @@ def test_text_part_is_preferred_to_its_copy_in_the_container() -> None:
     ],
     ids=["corrupt", "too large", "unknown type"],
 )
-def test_container_is_kept_if_its_body_cannot_be_read(body: bytes) -> None:
+def test_winmail_dat_is_kept_as_attachment_if_its_body_cannot_be_read(body: bytes) -> None:
     container = SIGNATURE + message_properties(body) + attachment(b"a", b"1")
     files = {each.filename: each.content for each in read_mail(container).attachments}
     assert files == {"winmail.dat": container, "a": b"1"}

@@ -57,7 +57,9 @@ def test_base64_decoder_skips_invalid_characters_and_inner_padding(body: bytes, 
         (b"a --b", True, True),
     ],
 )
-def test_fits_unencoded_accepts_only_safe_content(raw: bytes, eight_bit: bool, fits: bool) -> None:
+def test_content_needs_no_transfer_encoding_only_if_valid_as_7bit_or_8bit(
+    raw: bytes, eight_bit: bool, fits: bool
+) -> None:
     assert fits_unencoded(raw, eight_bit=eight_bit) is fits
 
 

@@ -122,7 +122,7 @@ def test_numeric_password_is_masked_in_result() -> None:
     assert b"123456" not in result
 
 
-def test_every_outbox_property_has_a_coercer() -> None:
+def test_every_outbox_property_has_a_type_conversion_unless_exempt() -> None:
     newer_names = {"route", "list", "feedback"}  # released scripts may have their own, of any type
     assert set(_COERCERS) == {row.name for row in OUTBOX} - {*CONTENT_PROPERTIES, *STORED_PROPERTIES, *newer_names}
 

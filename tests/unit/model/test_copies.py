@@ -35,6 +35,7 @@ def identify_mail(amqp_id=AMQP_ID, **changes):
     ],
 )
 def test_republished_message_keeps_its_copy_id(changes):
+    """A copy ID tells apart the messages that a consumer script publishes for one received message."""
     identity = identify_mail(**changes)
     assert (identity.id, identity.key, identity.arrived_at) == (COPY_ID, identify_mail().key, NOW)
 
@@ -54,6 +55,7 @@ def test_republished_message_keeps_its_copy_id(changes):
     ],
 )
 def test_different_message_with_same_amqp_id_gets_derived_copy_id(changes):
+    """A copy ID tells apart the messages that a consumer script publishes for one received message."""
     identity = identify_mail(**changes)
     assert identity.id != COPY_ID
     assert identity.key != identify_mail().key
@@ -62,7 +64,7 @@ def test_different_message_with_same_amqp_id_gets_derived_copy_id(changes):
 
 
 @pytest.mark.parametrize("header", ["", "Message-ID:\r\n", "Message-ID: <>\r\n"])
-def test_checksum_covers_whole_content_without_message_id_header(header):
+def test_message_checksum_covers_whole_content_if_message_id_header_is_missing(header):
     mime = f"{header}Subject: Alert\r\n\r\nDisk 1 is full\r\n"
     variants = [
         {"mime": mime},
@@ -77,12 +79,12 @@ def test_checksum_covers_whole_content_without_message_id_header(header):
 
 
 @pytest.mark.parametrize("content", [MIME.encode(), "Subject: Grüße\n\nHello".encode(), b"Subject: \xff\r\n\r\n"])
-def test_checksum_does_not_depend_on_the_encoding_of_the_content(content):
+def test_message_checksum_is_the_same_for_plain_and_base64_content(content):
     encoded = {"mime-base64": base64.b64encode(content).decode()}
     assert compute_checksum(encoded) == compute_checksum({"mime": content})
 
 
-def test_amqp_id_set_by_another_program_identifies_only_identical_body():
+def test_messages_with_third_party_amqp_id_are_duplicates_only_if_bodies_are_identical():
     identity = identify_mail("order-1")
     assert identity == identify_mail("order-1")
     assert (identity.is_issued_by_mtaq, identity.arrived_at) == (False, None)

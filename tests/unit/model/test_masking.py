@@ -19,7 +19,7 @@ from mtaq.model.masking import mask_invalid_json, mask_properties, unmask_proper
         {"dkim": [{"domain": "example.com", "key": "4711"}]},
     ],
 )
-def test_masked_properties_are_restored_only_from_original(properties: dict[str, Any]) -> None:
+def test_masked_credentials_can_be_restored_only_from_original_message(properties: dict[str, Any]) -> None:
     masked = mask_properties(properties)
     assert "4711" not in str(masked)
     assert unmask_properties(masked, properties) == properties

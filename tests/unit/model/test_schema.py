@@ -167,7 +167,7 @@ def test_message_with_every_property_is_valid_and_round_trips() -> None:
     assert problems("outbox", again) == []
 
 
-def test_key_property_is_passed_through_if_message_has_content() -> None:
+def test_json_property_named_key_is_not_a_message_store_key_if_content_is_inline() -> None:
     message = decode_outbox(json.dumps({"recipient": "bob@example.com", "mime": TEXT.decode(), "key": 4711}).encode())
     assert (message.key, message.content) == (None, TEXT)
     assert json.loads(encode_outbox(message, {}))["key"] == 4711

@@ -123,7 +123,7 @@ def test_renewed_certificate_is_served_within_a_second(files: Files) -> None:
     assert files.events.renewed == [str(files.certificate)]
 
 
-def test_context_is_reused_while_files_are_unchanged(files: Files) -> None:
+def test_tls_context_is_reused_while_certificate_files_are_unchanged(files: Files) -> None:
     tls = files.serve()
     before = tls.context
     files.clock.now += 3600

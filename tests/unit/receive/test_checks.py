@@ -63,7 +63,7 @@ async def test_only_enabled_checks_run() -> None:
     assert (await run((), dns=dns))[0].to_json() == []
 
 
-async def test_client_checks_are_skipped_without_client_ip() -> None:
+async def test_only_dkim_arc_and_spam_checks_run_without_client_ip() -> None:
     report, _ = await run(origin=replace(ORIGIN, client_ip=None))
     assert list(results_by_check(report)) == ["dkim", "arc", "spam"]
 
@@ -201,7 +201,7 @@ async def test_spam_filter_gets_unmodified_content() -> None:
 
 
 @pytest.mark.parametrize(("check", "name"), [("spam", "client.test"), ("iprev", "client.test"), ("spf", "")])
-async def test_client_name_is_looked_up_only_for_spam_and_iprev(check: Check, name: str) -> None:
+async def test_client_reverse_dns_is_looked_up_only_for_spam_and_iprev_checks(check: Check, name: str) -> None:
     report, _ = await run([check])
     assert report.client_name == name
     assert list(report.results) == [check]

@@ -31,7 +31,7 @@ async def test_pipelined_commands_are_ignored_after_client_disconnects() -> None
     assert len(harness.closed_lines()) == 1
 
 
-async def test_disconnected_client_holds_slot_until_message_is_stored() -> None:
+async def test_disconnected_client_holds_connection_slot_until_message_is_stored() -> None:
     """Otherwise a reconnecting client could exceed the limit on messages in memory."""
     harness = Harness().open()
     harness.connection.data_received(b"EHLO client.test\r\n" + TRANSACTION)

@@ -37,7 +37,7 @@ async def turns(count: int = 20) -> None:
         await asyncio.sleep(0)
 
 
-async def test_memory_is_released_when_waiting_content_is_rejected() -> None:
+async def test_memory_is_released_when_message_that_waited_for_memory_is_rejected() -> None:
     harness = Harness(memory_bytes=1000).prepare()
     first, _ = start_data(harness, b"x" * 900)
     second, second_client = start_data(harness, b"y" * 300)
@@ -49,7 +49,7 @@ async def test_memory_is_released_when_waiting_content_is_rejected() -> None:
     assert harness.service.memory.used_bytes == 0
 
 
-async def test_pipelined_content_is_counted_once_it_is_processed() -> None:
+async def test_pipelined_content_counts_toward_smtp_memory_once_it_is_processed() -> None:
     harness = Harness(memory_bytes=1000).prepare()
     first, _ = start_data(harness, b"x\r\n.\r\n" + ENVELOPE % b"" + b"DATA\r\n" + b"y" * 200)
     await harness.until_published(1)
@@ -59,7 +59,7 @@ async def test_pipelined_content_is_counted_once_it_is_processed() -> None:
 
 
 @pytest.mark.plain
-async def test_declared_size_reserves_at_most_one_read(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_size_parameter_reserves_only_a_limited_amount_of_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a client could declare a large size and starve others."""
     monkeypatch.setattr(connection, "MAX_INITIAL_RESERVATION_BYTES", 100)
     harness = Harness(memory_bytes=1000).prepare()
@@ -71,7 +71,7 @@ async def test_declared_size_reserves_at_most_one_read(monkeypatch: pytest.Monke
     assert harness.service.memory.used_bytes == 100
 
 
-async def test_reservation_lasts_until_rset() -> None:
+async def test_memory_reserved_for_size_parameter_is_held_until_rset() -> None:
     harness = Harness(memory_bytes=1000).prepare()
     first, _ = start_data(harness, b"x" * 1000)
     harness.connect()

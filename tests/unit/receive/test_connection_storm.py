@@ -153,7 +153,9 @@ class Storm:
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
 @pytest.mark.plain
-async def test_random_clients_leak_no_memory_slots_or_tasks(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_random_smtp_clients_leak_no_memory_connection_slots_or_tasks(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(connections, "MEMORY_WAIT_S", 0.002)
     unseen: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unseen.append(context))

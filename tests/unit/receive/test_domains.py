@@ -64,11 +64,11 @@ async def test_bare_postmaster_is_always_accepted(mode: str) -> None:
 
 
 @pytest.mark.parametrize(("mode", "refused"), [("any", False), ("qualified", True), ("resolvable", True)])
-async def test_address_without_domain_is_accepted_only_in_any_mode(mode: str, refused: bool) -> None:
+async def test_address_without_domain_is_accepted_only_if_domain_check_is_set_to_any(mode: str, refused: bool) -> None:
     assert await refusals(BARE, Dns(), mode) == ([(550, "5.1.8"), (550, "5.1.2")] if refused else [])
 
 
-async def test_qualified_mode_makes_no_dns_queries() -> None:
+async def test_domain_check_set_to_qualified_makes_no_dns_queries() -> None:
     dns = Dns()
     assert await refusals(Address("ada", "nowhere.test"), dns, "qualified") == []
     assert dns.asked == []

@@ -158,13 +158,13 @@ async def test_hook_gets_envelope_and_its_reply_is_sent_and_logged() -> None:
     assert harness.refusals() == [("ada@example.org", None, 550), ("ada@example.org", "grace@example.com", 451)]
 
 
-def test_probe_sender_can_verify_recipients_but_not_send() -> None:
+def test_address_verification_probe_can_check_recipients_but_not_send() -> None:
     harness = Harness(smtp_probe_senders="ada@example.org")
     assert harness.recipient() is codes.RECIPIENT_OK
     assert harness.transaction.rejection is codes.PROBES_ONLY
 
 
-async def test_probe_skips_the_sender_checks_but_not_the_recipient_hook() -> None:
+async def test_address_verification_probe_skips_sender_checks_but_not_recipient_hook() -> None:
     hook = Hook(lambda _: reject())
     harness = Harness(hook, smtp_probe_senders=str(NOWHERE), smtp_sender_domain="resolvable")
     assert await resolve_reply(harness.sender(NOWHERE)) is codes.SENDER_OK

@@ -96,13 +96,13 @@ def test_extracted_recipient_is_set_per_recipient(given_one: object, found: obje
     assert all(body.keys() == bodies[0].keys() for body in bodies)
 
 
-def test_extracted_is_omitted_when_absent() -> None:
+def test_inbox_json_omits_empty_extracted_property() -> None:
     for shared in (SHARED, SHARED | {"extracted": None}):
         ((_, body),) = encode_inbox(shared, recipients(), b"x")
         assert "extracted" not in json.loads(body)
 
 
-def test_recipient_property_overrides_shared_property() -> None:
+def test_per_recipient_json_property_overrides_message_wide_one() -> None:
     ours = recipients(2)
     ours[0] = ours[0]._replace(properties={"dsn": {"notify": "NEVER"}})
     shared = SHARED | {"dsn": {"ret": "FULL"}}

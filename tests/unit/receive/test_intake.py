@@ -142,7 +142,7 @@ async def test_json_has_envelope_connection_and_content() -> None:
     assert NOW.tzinfo is UTC
 
 
-async def test_local_ip_becomes_source_ip_unless_unmappable() -> None:
+async def test_ip_that_received_the_mail_becomes_its_source_ip_only_if_in_mappable_range() -> None:
     ranges = {"smtp_mappable_ips": "192.0.2.0/24", "smtp_unmappable_ips": "192.0.2.28"}
     for local_ip, ips in (("192.0.2.100", ["192.0.2.100"]), ("192.0.2.28", None), ("203.0.113.1", None)):
         broker = ManualBroker()
@@ -168,7 +168,7 @@ async def test_message_over_broker_size_limit_is_rejected_with_552() -> None:
     assert not broker.waiting
 
 
-async def test_mail_is_accepted_and_discarded_without_inbox() -> None:
+async def test_mail_is_accepted_and_discarded_if_inbox_queue_is_disabled() -> None:
     broker = ManualBroker()
     reply = await intake(broker, inbox=None).accept(transaction(), CONTENT, facts(policy()))
     assert reply.code == 250

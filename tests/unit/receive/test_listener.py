@@ -159,7 +159,7 @@ async def test_proxy_header_from_untrusted_peer_is_treated_as_session_data(smtp_
         assert (await smtp_port.served.get())[1:] == (None, V1)
 
 
-async def test_early_data_is_flagged_and_discarded(smtp_port: Server) -> None:
+async def test_data_sent_before_smtp_greeting_is_flagged_and_discarded(smtp_port: Server) -> None:
     with smtp_port.connect(DIRECT_CLIENT, b"EHLO client.test\r\n") as client:
         assert await smtp_port.early.get()
         client.send(b"NOOP\r\n")
@@ -205,7 +205,7 @@ async def test_proxy_header_timeout_closes_connection(smtp_port: Server, monkeyp
         assert smtp_port.slots.held == set()
 
 
-async def test_waiting_for_proxy_header_uses_a_slot(smtp_port: Server) -> None:
+async def test_waiting_for_proxy_header_counts_toward_connection_limit(smtp_port: Server) -> None:
     with (
         smtp_port.connect(PROXY, V1[:20]),
         smtp_port.connect(PROXY, b""),
@@ -218,7 +218,7 @@ async def test_waiting_for_proxy_header_uses_a_slot(smtp_port: Server) -> None:
 
 
 @pytest.mark.plain
-async def test_proxy_header_timeout_is_shorter_without_a_slot(
+async def test_proxy_header_timeout_is_shorter_for_client_over_connection_limit(
     smtp_port: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listener, "PROXY_HEADER_NO_SLOT_TIMEOUT_S", 0.05)
@@ -260,7 +260,9 @@ async def full_port() -> AsyncIterator[Server]:
 
 
 @pytest.mark.plain
-async def test_slot_wait_is_measured_per_client(full_port: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_time_spent_waiting_for_a_connection_slot_is_measured_per_client(
+    full_port: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     waited = iter((3600.0, 0.0))
     monkeypatch.setattr(listener, "connection_age_s", lambda _client: next(waited))
     with full_port.connect(DIRECT_CLIENT, b"") as first, full_port.connect(DIRECT_CLIENT, b"") as second:

@@ -48,7 +48,7 @@ def test_hook_cannot_change_connection_time_or_size() -> None:
     assert now == seen | {"tags": ["a"], "recipients": ["one@example.com"]}
 
 
-def test_recipients_keep_their_ids_when_reordered() -> None:
+def test_recipients_keep_their_message_ids_when_hook_reorders_them() -> None:
     received = draft()
     received.apply_changes(received.to_json(), [THREE, NEW, ONE])
     assert ids(received) == {

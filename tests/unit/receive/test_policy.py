@@ -11,13 +11,13 @@ from tests.unit.receive.fakes import policy
 pytestmark = pytest.mark.compiled
 
 
-def test_all_clients_are_rejected_by_default() -> None:
+def test_smtp_clients_are_rejected_when_no_access_is_configured() -> None:
     refusal = policy().check_connection("127.0.0.1", BrokerState.UP)
     assert refusal is not None
     assert (refusal.code, refusal.status) == (554, "5.7.1")
 
 
-def test_range_is_checked_before_broker_state() -> None:
+def test_client_outside_smtp_range_gets_554_even_while_broker_is_unavailable() -> None:
     refusal = policy(smtp_range="10.0.0.0/8").check_connection("192.0.2.1", BrokerState.DOWN)
     assert refusal is not None
     assert refusal.code == 554
@@ -37,7 +37,7 @@ def test_relay_none_rejects_non_local_recipients() -> None:
     assert policy().check_relay(is_local=False, authenticated=False) is None
 
 
-def test_range_can_be_set_per_port() -> None:
+def test_smtp_range_can_be_set_per_port() -> None:
     options = {"smtp_port": "25,587", "smtp_range@587": "10.0.0.0/8"}
     assert policy(587, **options).check_connection("10.0.0.1", BrokerState.UP) is None
     assert policy(25, **options).check_connection("10.0.0.1", BrokerState.UP) is not None

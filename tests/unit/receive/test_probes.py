@@ -11,7 +11,7 @@ from mtaq.receive.probes import is_probe
 pytestmark = pytest.mark.compiled
 
 
-def test_probe_is_recognized_by_envelope_sender() -> None:
+def test_address_verification_probe_is_recognized_by_envelope_sender() -> None:
     given = "--smtp-probe-senders=double-bounce@relay.test; <probe@XN--BCHER-KVA.test>"
     options = load(path="/dev/null", environ={}, overrides=[given]).receive(25)
     assert is_probe(Address("Double-Bounce", "relay.test"), options)
@@ -20,7 +20,7 @@ def test_probe_is_recognized_by_envelope_sender() -> None:
     assert not is_probe(None, options)
 
 
-def test_no_sender_is_a_probe_by_default() -> None:
+def test_no_sender_is_an_address_verification_probe_by_default() -> None:
     assert not is_probe(
         Address("double-bounce", "relay.test"), load(path="/dev/null", environ={}, overrides=[]).receive(25)
     )

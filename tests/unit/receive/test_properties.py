@@ -87,17 +87,17 @@ def extraction_error(*fields: bytes) -> BadField:
         (b"Foo:", {"foo": ""}),
     ],
 )
-def test_each_field_becomes_its_property(field: bytes, properties: dict[str, Any]) -> None:
+def test_each_x_mq_header_becomes_its_json_property(field: bytes, properties: dict[str, Any]) -> None:
     assert extract(field) == properties
 
 
-def test_every_header_has_a_test_case() -> None:
-    parameters = test_each_field_becomes_its_property.pytestmark[0].args[1]  # type: ignore[attr-defined]  # set by pytest
+def test_every_x_mq_header_has_a_test_case() -> None:
+    parameters = test_each_x_mq_header_becomes_its_json_property.pytestmark[0].args[1]  # type: ignore[attr-defined]  # set by pytest
     tried = {field.partition(b":")[0].decode().lower() for field, _ in parameters}
     assert set(HEADER_SPECS) - tried == {"smarthost-port", "smarthost-username", "smarthost-password"}
 
 
-def test_related_headers_are_combined_into_one_property() -> None:
+def test_related_x_mq_headers_are_combined_into_one_property() -> None:
     assert extract(
         b"Smarthost-Port: 2525", b"Results-Queue: a", b"Smarthost-Hostname: h", b"Success-Queue: b",
         b"Smarthost-Username: u", b"DSN-Ret: full", b"Smarthost-Password: p w", b"DSN-Envid: 1",
@@ -114,7 +114,7 @@ def test_repeated_ip_and_tag_headers_become_lists() -> None:
 
 
 @pytest.mark.parametrize("name", [*(name for name in HEADER_SPECS if name not in ("ip", "tag")), "anything"])
-def test_other_repeated_headers_are_rejected(name: str) -> None:
+def test_repeated_single_value_x_mq_header_is_rejected(name: str) -> None:
     values = {"smarthost-port": b"25", "maxattempts": b"1", "priority": b"1", "retries": b"1", "dsn-ret": b"FULL",
               "dsn-notify": b"NEVER", "security": b"required", "inlinecss": b"1", "keepmime": b"1",
               "envelope": b"a@b.test", "delayed": b"2026-05-02 06:00:00", "maxdelivertime": b"60",
@@ -164,7 +164,7 @@ def test_smarthost_port_must_be_in_range() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(RESERVED))
-def test_reserved_header_is_removed_and_sets_nothing(name: str) -> None:
+def test_reserved_x_mq_header_is_removed_and_sets_nothing(name: str) -> None:
     content = b"X-MQ-" + name.upper().encode() + b": \x00\xff evil\r\n" + BODY
     assert extract_properties(content, now=NOW) == (BODY, {}, (name,))
 
@@ -288,7 +288,9 @@ def test_header_properties_override_others_and_tags_accumulate() -> None:
     ("properties", "ips"),
     [({"pool": "p"}, None), ({"ips": ["192.0.2.9"]}, ["192.0.2.9"]), ({"pool": "p", "ips": ["::1"]}, ["::1"])],
 )
-def test_requested_ips_or_pool_replace_mapped_ip(properties: dict[str, Any], ips: list[str] | None) -> None:
+def test_source_ips_or_pool_from_x_mq_headers_replace_ip_that_received_the_mail(
+    properties: dict[str, Any], ips: list[str] | None
+) -> None:
     assert merge_properties({"ips": ["192.0.2.1"]}, [], properties)[0].get("ips") == ips
 
 
@@ -315,7 +317,7 @@ def test_dsn_headers_are_merged_per_recipient() -> None:
         ("trusted", "", None, "strip"),
     ],
 )
-def test_extraction_mode_depends_on_setting_and_client_trust(
+def test_x_mq_header_extraction_depends_on_smtp_extract_and_client_trust(
     option: Any, remote_ip: str, user: str | None, expected_mode: str
 ) -> None:
     trusted = IpRanges([normalize_network("192.168.0.0/16")])
@@ -323,6 +325,6 @@ def test_extraction_mode_depends_on_setting_and_client_trust(
     assert extraction_mode(options, remote_ip=remote_ip, user=user) == expected_mode
 
 
-def test_properties_are_json_serializable() -> None:
+def test_properties_from_x_mq_headers_are_json_serializable() -> None:
     everything = extract(b"Tag: a", b"Retries: 1", b"Delayed: 2026-05-02 06:00:00", b"Foo: bar", b"KeepMime: yes")
     assert json.loads(orjson.dumps(everything)) == everything

@@ -159,7 +159,7 @@ def test_malformed_header_is_rejected(name: str, block_bytes: int) -> None:
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_partial_header_is_incomplete(name: str) -> None:
+def test_partial_proxy_protocol_header_needs_more_data(name: str) -> None:
     data, _ = GOOD[name]
     for size in (1, 7, 14, len(data) - 1):
         assert parse(data[:size]) == (None, size)

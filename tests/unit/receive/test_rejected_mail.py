@@ -24,7 +24,7 @@ def make_saver(broker: ManualBroker, tasks: set[asyncio.Task[None]]) -> Rejected
     return RejectedMailSaver("refused", broker=broker, track_task=tasks.add, server_id="test", clock=lambda: NOW)
 
 
-async def test_in_flight_rejected_envelopes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pending_publishes_to_rejected_mail_queue_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_IN_FLIGHT_BYTES", 10 * JSON_OVERHEAD_BYTES)
     broker, tasks = ManualBroker(), set[asyncio.Task[None]]()
     kept, limit, session = make_saver(broker, tasks), 10, facts(policy())

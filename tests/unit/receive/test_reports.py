@@ -60,7 +60,7 @@ async def submit(
     return reply.code, publisher, lines.records
 
 
-async def test_only_local_recipients_copy_goes_to_reports_queue() -> None:
+async def test_dsn_goes_to_reports_queue_only_for_its_local_recipient() -> None:
     code, published, _ = await submit(dsn_mail(), OURS, GRACE)
     assert code == 250
     assert published.routes() == [

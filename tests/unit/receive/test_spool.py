@@ -122,7 +122,7 @@ async def wait_for_scans(harness: SpoolHarness, count: int = 3) -> None:
     await until(lambda: scans > count)
 
 
-async def test_file_is_submitted_and_removed(harness: SpoolHarness) -> None:
+async def test_spool_file_is_submitted_and_removed(harness: SpoolHarness) -> None:
     harness.write("one.eml")
     async with harness.running():
         await until(lambda: harness.taken and not harness.names())
@@ -133,7 +133,7 @@ async def test_file_is_submitted_and_removed(harness: SpoolHarness) -> None:
     assert [path.name for path in (harness.directory / ".taken").iterdir()] == [".lock"]
 
 
-async def test_many_files_are_each_submitted_once(harness: SpoolHarness) -> None:
+async def test_many_spool_files_are_each_submitted_once(harness: SpoolHarness) -> None:
     for number in range(50):
         harness.write(f"{number}.eml", MESSAGE.replace(b"hello", b"%d" % number))
     async with harness.running():
@@ -239,7 +239,7 @@ async def test_temporarily_rejected_file_is_retried_with_backoff(harness: SpoolH
     assert harness.taken[0].file == "one.eml"
 
 
-async def test_files_are_untouched_while_broker_is_unavailable(harness: SpoolHarness) -> None:
+async def test_spool_files_are_untouched_while_broker_is_unavailable(harness: SpoolHarness) -> None:
     harness.write("one.eml")
     harness.ready = False
     async with harness.running():
@@ -263,7 +263,7 @@ async def test_file_claimed_by_crashed_process_is_recovered(harness: SpoolHarnes
     assert harness.taken[0].file == "one.eml"
 
 
-async def test_second_watcher_takes_over_when_first_stops(harness: SpoolHarness) -> None:
+async def test_second_spool_watcher_takes_over_when_first_stops(harness: SpoolHarness) -> None:
     first, second = harness.spool(), harness.spool()
     first.start()
     harness.write("one.eml")

@@ -56,7 +56,7 @@ def test_envelope_sender_comes_from_first_valid_sender_header(fields: bytes, env
     assert parse_spool_file(fields + b"To: grace@example.com\r\n" + BODY, extract=True).envelope == envelope
 
 
-def test_x_mq_envelope_is_ignored_without_extraction() -> None:
+def test_x_mq_envelope_in_spool_file_is_ignored_if_header_extraction_is_off() -> None:
     content = b"x-mq-envelope: bob@example.net\r\n" + FROM_TO + BODY
     read = parse_spool_file(content, extract=False)
     assert read.envelope == ADA

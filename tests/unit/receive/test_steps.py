@@ -80,7 +80,7 @@ async def test_x_mq_headers_from_untrusted_client_are_removed_and_ignored() -> N
         ({"smtp_range": "0.0.0.0/0", "smtp_relay": "none", "smtp_extract_range": "198.51.100.0/24"}, ["a"]),
     ],
 )
-async def test_extract_relay_trusts_clients_that_may_relay(options, tags):
+async def test_smtp_extract_relay_honours_x_mq_headers_of_clients_that_may_relay(options, tags):
     result = await prepared(smtp_extract="relay", **options)
     assert result.json.get("tags") == tags
     assert b"X-MQ" not in result.content
@@ -237,7 +237,7 @@ async def test_content_changed_by_pipeline_is_parsed_again() -> None:
     assert await piped(lambda message: message | plain, smtp_parse="none") == {}
 
 
-async def test_stale_body_description_from_pipeline_is_refreshed() -> None:
+async def test_extracted_text_and_html_are_recomputed_after_pipeline_changes_content() -> None:
     stale = {"html": "<script>", "attachments": [], "own": 1}
     changed = {"mime": "\r\nplain", "extracted": stale}
     for wanted in ("none", "headers"):
@@ -246,6 +246,6 @@ async def test_stale_body_description_from_pipeline_is_refreshed() -> None:
         assert (found["text"], found["own"]) == ("plain", 1)
 
 
-async def test_extracted_set_by_pipeline_is_kept_if_content_is_unchanged() -> None:
+async def test_extracted_property_set_by_pipeline_is_kept_if_content_is_unchanged() -> None:
     found = await piped(lambda message: message | {"extracted": {"subject": "mine"}})
     assert found == {"subject": "mine", "recipient": {"local": "grace", "domain": "example.com"}}

@@ -116,7 +116,7 @@ def test_malformed_or_unrelated_xml_is_not_a_report(document: bytes) -> None:
         parse_aggregate(document[at : at + 65536] for at in range(0, len(document), 65536))
 
 
-def test_records_beyond_limit_are_truncated() -> None:
+def test_dmarc_report_records_beyond_limit_are_truncated() -> None:
     report = parse_aggregate([with_records(RECORD * (aggregate.MAX_RECORDS + 100))])
     assert report.properties["truncated"] is True
     assert len(report.properties["feedback"]["record"]) == aggregate.MAX_RECORDS
@@ -125,12 +125,12 @@ def test_records_beyond_limit_are_truncated() -> None:
     assert as_json["feedback"]["report_metadata"]["report_id"] == "17"
 
 
-def test_elements_beyond_limit_are_truncated() -> None:
+def test_dmarc_report_xml_elements_beyond_limit_are_truncated() -> None:
     document = with_records(b"<record>" + b"<a/>" * (aggregate.MAX_ELEMENTS + 10))
     report = parse_aggregate([document])
     assert report.properties["truncated"] is True
     assert len(report.properties["feedback"]["record"]) == 1
 
 
-def test_long_text_is_truncated() -> None:
+def test_long_text_in_dmarc_report_is_truncated() -> None:
     assert len(feedback(AGGREGATE.replace(b"17", b"x" * 100_000))["report_metadata"]["report_id"]) == 2000

@@ -39,11 +39,11 @@ def test_tls_report_sums_policies_and_names_most_common_failure() -> None:
         {"type": "tlsrpt", "tls-report": {"policies": [{"summary": {"total-failure-session-count": "many"}}]}},
     ],
 )
-def test_malformed_or_other_report_has_no_counts(report: dict[str, Any]) -> None:
+def test_only_well_formed_dmarc_and_tls_reports_have_per_domain_counts(report: dict[str, Any]) -> None:
     assert count_by_domain(report) == []
 
 
-def test_domains_with_most_failures_are_kept_at_limit() -> None:
+def test_report_summary_keeps_domains_with_most_failures_at_limit() -> None:
     policies = [
         {"policy": {"policy-domain": f"{number}.example"}, "summary": {"total-failure-session-count": number}}
         for number in range(MAX_DOMAINS + 50)

@@ -102,7 +102,7 @@ def test_recipient_groups_are_split_at_any_blank_line(line_end: str, between: st
     assert len(report["recipients"]) == 1
 
 
-def test_dsn_may_lack_recipients_but_not_all_fields() -> None:
+def test_dsn_without_recipients_is_parsed_but_one_without_any_fields_is_not() -> None:
     report = read(dsn_mail("Reporting-MTA: dns; mx.remote.example\r\n"))
     assert report == {"type": "dsn", "reporting-mta": "mx.remote.example", "recipients": []}
     assert read(dsn_mail("")) is None

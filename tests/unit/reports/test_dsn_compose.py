@@ -131,7 +131,7 @@ def test_composed_dsn_is_parsed_by_python_email_package() -> None:
     assert returned.get_content_type() == "text/rfc822-headers"
 
 
-def test_composing_is_deterministic() -> None:
+def test_composing_a_dsn_is_deterministic() -> None:
     assert compose() == compose()
 
 

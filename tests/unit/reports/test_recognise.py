@@ -61,7 +61,7 @@ def test_report_is_found_in_every_attachment_format(carrier: bytes, kind: str, a
         mixed(part("text/plain", "hello"), attachment("application/octet-stream", b"MZ", "a.zip")),
     ],
 )
-def test_precheck_skips_ordinary_mail(content: bytes) -> None:
+def test_quick_check_for_bounces_and_reports_skips_ordinary_mail(content: bytes) -> None:
     assert not may_be_report(content, "ada@example.org")
     assert parse_report(content, envelope="ada@example.org") is None
 
@@ -77,7 +77,7 @@ def test_precheck_skips_ordinary_mail(content: bytes) -> None:
     ],
     ids=["other XML", "bomb", "other JSON", "cut", "no machine-readable part"],
 )
-def test_lookalike_passes_precheck_but_is_not_a_report(content: bytes) -> None:
+def test_mail_that_only_resembles_a_report_passes_quick_check_but_not_parser(content: bytes) -> None:
     assert may_be_report(content, "ada@example.org")
     assert parse_report(content, envelope="ada@example.org") is None
 
@@ -109,7 +109,7 @@ def test_mail_with_over_a_thousand_parts_is_not_a_report() -> None:
     assert read(mixed(attachment("text/xml", AGGREGATE), *empty)) is None
 
 
-def test_precheck_passes_large_multipart_without_scanning_it() -> None:
+def test_quick_check_treats_large_multipart_as_possible_report() -> None:
     assert may_be_report(mixed(part("text/plain", "x" * 100_000)), "a@b.example")
 
 

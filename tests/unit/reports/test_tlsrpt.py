@@ -11,7 +11,7 @@ from tests.unit.reports.mails import TLS_REPORT
 
 
 @pytest.mark.parametrize("size", [1, 7, 10**6])
-def test_report_is_returned_unchanged_at_any_chunk_size(size: int) -> None:
+def test_tls_report_is_parsed_unchanged_at_any_chunk_size(size: int) -> None:
     document = b"\xef\xbb\xbf" + TLS_REPORT
     report = parse_tlsrpt(document[at : at + size] for at in range(0, len(document), size))
     assert report.to_json() == {"type": "tlsrpt", "tls-report": orjson.loads(TLS_REPORT)}
@@ -38,11 +38,11 @@ def test_malformed_or_oversized_json_is_not_a_report(document: bytes) -> None:
         parse_tlsrpt([document])
 
 
-def test_policy_items_are_not_validated() -> None:
+def test_tls_report_with_malformed_policy_entries_is_still_recognized() -> None:
     assert parse_tlsrpt([b'{"report-id":"1","policies":[1,null,{"failure-details":3}]}']).type == "tlsrpt"
 
 
-def test_failure_details_and_policies_are_truncated() -> None:
+def test_tls_report_failure_details_and_policies_are_truncated() -> None:
     policy = {"failure-details": [{"result-type": "x"}] * (MAX_FAILURES + 1)}
     report = parse_tlsrpt([orjson.dumps({"report-id": "1", "policies": [policy] * 30})])
     as_json = report.to_json(100_000)

@@ -96,7 +96,7 @@ def test_decompression_bomb_stops_at_limit(pack: object) -> None:
     assert 900_000 < seen <= 1_000_000
 
 
-def test_size_budget_is_shared_between_attachments() -> None:
+def test_decompressed_size_limit_is_shared_between_report_attachments() -> None:
     budget = UnpackBudget(1500)
     assert len(b"".join(decompress(gzip.compress(bytes(1000)), budget))) == 1000
     with pytest.raises(NotAReport):

@@ -55,7 +55,7 @@ def fault_of(line: str) -> Fault:
         ("idle: wait 2, 421 4.4.2 bye", Fault(delay_s=2, reply=reply(421, "4.4.2", "bye"))),
     ],
 )  # fmt: skip
-def test_rule_action_is_parsed_into_fault(line: str, fault: Fault) -> None:
+def test_smtp_sink_rule_action_is_parsed_into_simulated_fault(line: str, fault: Fault) -> None:
     assert fault_of(line) == fault
 
 
@@ -119,20 +119,22 @@ def test_all_script_errors_are_reported_with_line_numbers() -> None:
         ("to=*.com", harness(recipients=["a@x.org", "b@y.com"]), harness(recipients=["a@x.org"])),
     ],
 )
-def test_rule_applies_only_if_all_conditions_match(condition: str, holds: FaultContext, does_not: FaultContext) -> None:
+def test_smtp_sink_rule_applies_only_if_all_conditions_match(
+    condition: str, holds: FaultContext, does_not: FaultContext
+) -> None:
     faults = FaultInjector(parse_line(f"message {condition} from=*: drop").rules)
     assert faults.next_fault("message", holds) == Fault(act="drop")
     assert faults.next_fault("message", does_not) is None
 
 
-def test_to_condition_matches_current_recipient_at_rcpt_and_any_later() -> None:
+def test_smtp_sink_to_condition_matches_current_recipient_at_rcpt_and_any_recipient_later() -> None:
     faults = FaultInjector(parse_script("rcpt to=bad@x: drop\nmessage to=bad@x: drop", "").rules)
     both = harness(recipients=["bad@x", "good@x"])
     assert faults.next_fault("rcpt", both) is None
     assert faults.next_fault("message", both) is not None
 
 
-def test_next_rule_applies_when_percentage_rule_does_not_fire() -> None:
+def test_next_smtp_sink_rule_applies_when_percentage_rule_does_not_fire() -> None:
     faults = FaultInjector(parse_script("rcpt 50%: 450 half\nrcpt: 550 rest", "").rules)
     replies = [fault.reply for _ in range(4) if (fault := faults.next_fault("rcpt", harness())) and fault.reply]
     assert [each.code for each in replies] == [550, 450, 550, 450]
@@ -149,7 +151,7 @@ def test_percentage_rules_are_reproducible_by_seed() -> None:
     assert 250 < sum(fault_pattern(1)) < 350
 
 
-def test_last_matching_setting_wins_and_lists_accumulate() -> None:
+def test_last_matching_smtp_sink_setting_wins_and_lists_accumulate() -> None:
     text = "size: 1MB\nsize at=127.0.0.3-9: 2MB\nwithout: DSN, size\nwithout: chunking\nlogin: a:b:c\nlogin: d:e\n"
     script = parse_script(text, "")
     profile = resolve_profile(HERE, Profile(), script.settings)
@@ -175,7 +177,7 @@ def test_unknown_provider_reply_error_lists_known_names() -> None:
         get_provider_rule("gmail:lunch")
 
 
-def test_shorthand_options_expand_to_rules() -> None:
+def test_smtp_sink_command_line_options_expand_to_script_rules() -> None:
     lines = expand_shorthand_options(
         ["rcpt=550 5.1.1 no", "mail=gmail:rate"], ["data", "mail"], ["rcpt=2", "message=0.5"]
     )

@@ -27,7 +27,7 @@ def test_maildir_keeps_the_newest_messages_across_restarts(tmp_path):
         ({"MTAQ_DATABASE_ADDRESS_FILE": f"{ROOT}/docker/secrets/database-address"}, "database-address"),
     ],
 )
-async def test_doctor_reports_trial_settings(variables, warning):
+async def test_mtaq_doctor_warns_about_trial_mode_settings(variables, warning):
     settings = load(path=os.devnull, environ=variables, overrides=())
     texts = [finding.text async for finding in check_trial_settings(settings)]
     assert [text.startswith(warning) for text in texts] == ([True] if warning else [])

@@ -56,7 +56,7 @@ def test_streamed_decoding_matches_whole_message_decoding(
         assert set(lines.repaired) == set(repaired)
 
 
-def test_unterminated_long_line_is_not_buffered() -> None:
+def test_unterminated_long_content_line_is_not_buffered() -> None:
     lines = ContentDecoder(REPAIRS, dot_stuffed=True, binary=False)
     lines.feed(b"Subject: a\r\n\r\n")
     assert sum(len(lines.feed(b"." * 100_000)) for _ in range(10)) >= 900_000
@@ -73,7 +73,7 @@ def test_binary_content_passes_through_unchanged() -> None:
     assert lines.feed(content.drain()) + lines.finish(content.take() or b"") == b"a\r\0\n.b"
 
 
-def test_size_limit_counts_already_drained_content() -> None:
+def test_message_size_limit_counts_content_already_streamed_out() -> None:
     """Otherwise an endless message could fill the message store."""
     content = DataContent(1000)
     for _ in range(20):
@@ -83,5 +83,5 @@ def test_size_limit_counts_already_drained_content() -> None:
 
 
 @pytest.mark.parametrize("kind", [DataContent, ChunkedContent])
-def test_draining_empty_content_returns_no_bytes(kind: type[DataContent]) -> None:
+def test_streaming_out_empty_message_content_returns_no_bytes(kind: type[DataContent]) -> None:
     assert kind(10).drain() == b""

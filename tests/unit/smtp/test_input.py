@@ -40,7 +40,7 @@ def test_unterminated_line_is_not_buffered_beyond_limit() -> None:
         assert len(buffer.data) <= 1
 
 
-def test_consumed_input_is_released() -> None:
+def test_smtp_input_buffer_frees_lines_that_were_read() -> None:
     buffer = InputBuffer(20)
     buffer.append(b"NOOP\r\n" * 1000)
     while buffer.take_line() is not None:

@@ -129,7 +129,7 @@ def test_scram_key_lookup_failure_ends_exchange_with_454() -> None:
 
 
 @pytest.mark.parametrize("answer", [codes.AUTH_SUCCEEDED, codes.OK])
-def test_success_reply_without_valid_scram_proof_raises(answer: codes.Reply) -> None:
+def test_server_code_cannot_send_auth_success_without_valid_scram_proof(answer: codes.Reply) -> None:
     session = session_after_ehlo()
     session.receive_data(SCRAM)
     session.next_event()
@@ -144,7 +144,7 @@ def test_success_reply_without_valid_scram_proof_raises(answer: codes.Reply) -> 
     assert session.user is None
 
 
-def test_providing_unrequested_scram_keys_raises() -> None:
+def test_server_session_raises_if_given_scram_keys_it_did_not_request() -> None:
     with pytest.raises(LocalProtocolError):
         session_after_ehlo().provide_scram_keys(SCRAM_KEYS["user"])
 

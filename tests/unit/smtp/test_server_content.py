@@ -37,14 +37,14 @@ def start_session(stream: bytes = b"", *, refuse: bool = False) -> ServerSession
 
 
 @pytest.mark.parametrize("command", [b"DATA\r\n", b"BDAT 5\r\nhello", b"BDAT 5 LAST\r\nhello"])
-def test_content_rejected_in_advance_ends_transaction(command: bytes) -> None:
+def test_rejection_before_message_content_ends_smtp_transaction(command: bytes) -> None:
     session = start_session(ENVELOPE, refuse=True)
     assert play(session, command + b"NOOP\r\n") == [b"554 5.7.1", b"250 2.0.0"]
     assert session.transaction is None
     assert play(session, ENVELOPE[13:] + b"DATA\r\n.\r\n")[-1] == b"250 2.6.0"
 
 
-def test_abandoned_data_is_discarded_and_rejected_at_final_dot() -> None:
+def test_data_discarded_for_lack_of_memory_gets_452_at_final_dot() -> None:
     session = start_session(ENVELOPE + b"DATA\r\n" + b"x" * 1000)
     assert held(session) == 1000
     session.abandon_content(codes.NO_MEMORY)
@@ -56,7 +56,7 @@ def test_abandoned_data_is_discarded_and_rejected_at_final_dot() -> None:
     assert session.transaction is None
 
 
-def test_abandoned_bdat_chunk_is_rejected_at_its_end() -> None:
+def test_bdat_chunk_discarded_for_lack_of_memory_gets_452_at_its_end() -> None:
     session = start_session(ENVELOPE + b"BDAT 10\r\nhello")
     assert held(session) == 5
     session.abandon_content(codes.NO_MEMORY)
@@ -65,7 +65,7 @@ def test_abandoned_bdat_chunk_is_rejected_at_its_end() -> None:
     assert session.transaction is None
 
 
-def test_content_abandoned_between_chunks_is_rejected_at_next_chunk() -> None:
+def test_message_discarded_between_bdat_chunks_gets_452_at_next_chunk() -> None:
     session = start_session(ENVELOPE + b"BDAT 5\r\nhello")
     session.abandon_content(codes.NO_MEMORY)
     assert held(session) == 0
@@ -74,7 +74,7 @@ def test_content_abandoned_between_chunks_is_rejected_at_next_chunk() -> None:
 
 
 @pytest.mark.parametrize("block_bytes", [1, 2, 3, 7, 1000])
-def test_abandoning_content_does_not_enable_smtp_smuggling(block_bytes: int) -> None:
+def test_discarding_message_during_data_does_not_enable_smtp_smuggling(block_bytes: int) -> None:
     stream = b"a\r\n..\r\n\n.\nMAIL FROM:<x@y.test>\r\n.\rz\r\n.\r\nNOOP\r\n"
     for cut in range(0, stream.index(b"\r\n.\r\n"), block_bytes):
         session = start_session(ENVELOPE + b"DATA\r\n" + stream[:cut])
@@ -85,13 +85,13 @@ def test_abandoning_content_does_not_enable_smtp_smuggling(block_bytes: int) -> 
         assert replies == [b"452 4.3.1", b"250 2.0.0"]
 
 
-def test_abandon_outside_content_does_nothing() -> None:
+def test_discarding_content_outside_a_transfer_does_not_affect_next_message() -> None:
     session = start_session(b"EHLO c.test\r\n")
     session.abandon_content(codes.NO_MEMORY)
     assert play(session, ENVELOPE + b"DATA\r\nhello\r\n.\r\n")[-1] == b"250 2.6.0"
 
 
-def test_session_releases_content_after_message_completes() -> None:
+def test_server_session_frees_content_after_message_completes() -> None:
     session = start_session(ENVELOPE)
     session.receive_data(b"DATA\r\nhello\r\n.\r\n")
     assert isinstance(session.next_event(), MessageComplete)

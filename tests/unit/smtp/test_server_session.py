@@ -237,7 +237,7 @@ def test_mail_rcpt_and_data_produce_parsed_events() -> None:
     assert (session.helo, session.esmtp) == ("c.test", True)
 
 
-def test_input_is_buffered_while_an_event_is_pending() -> None:
+def test_pipelined_input_is_buffered_until_current_command_is_answered() -> None:
     session = start_session()
     session.receive_data(ENVELOPE)
     assert session.next_event() is not None
@@ -250,12 +250,12 @@ def test_input_is_buffered_while_an_event_is_pending() -> None:
     assert session.next_event() == Rcpt(Address("c", "d.test"))
 
 
-def test_answer_without_pending_event_raises() -> None:
+def test_server_session_raises_if_told_to_reply_with_no_command_pending() -> None:
     with pytest.raises(LocalProtocolError):
         start_session().answer(codes.OK)
 
 
-def test_421_answer_finishes_session() -> None:
+def test_421_reply_ends_server_session() -> None:
     """See RFC 5321 §3.8."""
     session = start_session()
     session.receive_data(ENVELOPE + b"NOOP\r\n")
@@ -267,7 +267,7 @@ def test_421_answer_finishes_session() -> None:
 
 
 @pytest.mark.parametrize("answer", [codes.NOT_ALLOWED, codes.TOO_MANY_CONNECTIONS])
-def test_rejection_replaces_greeting(answer: Reply) -> None:
+def test_connection_rejection_is_sent_instead_of_smtp_greeting(answer: Reply) -> None:
     session = ServerSession(DEFAULT_OPTIONS)
     session.receive_data(b"EHLO c.test\r\n")
     session.reject(answer)

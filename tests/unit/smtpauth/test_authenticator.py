@@ -82,7 +82,7 @@ async def test_backend_concurrency_is_limited():
     assert backend.most_asked == 3
 
 
-async def test_timeout_waiting_for_backend_slot_is_unavailable():
+async def test_timeout_waiting_for_busy_auth_backend_is_a_temporary_failure():
     backend = Scripted(None, max_concurrency=1)
     authenticator, _ = make_authenticator(backend, timeout_s=0.01)
     verdicts = await asyncio.gather(*(authenticator.check(f"user{n}", "x", client_ip=IP) for n in range(5)))
@@ -126,7 +126,7 @@ async def test_malformed_credentials_are_rejected_before_reaching_backends(user,
     assert backend.asked == []
 
 
-def test_maximum_length_credentials_are_well_formed():
+def test_maximum_length_user_and_password_pass_validation():
     assert is_well_formed("a" * 255, "ü" * 512)
 
 

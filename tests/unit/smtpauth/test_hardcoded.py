@@ -58,7 +58,7 @@ async def test_first_scram_lookup_derives_keys_for_all_users(monkeypatch):
     assert len(derived) == 2
 
 
-async def test_key_derivation_survives_cancelled_caller():
+async def test_scram_key_derivation_survives_cancelled_caller():
     backend = HardcodedBackend({"ada": "secret"}, scram_secret=SECRET)
     task = asyncio.create_task(backend.scram_keys("ada"))
     await asyncio.sleep(0)

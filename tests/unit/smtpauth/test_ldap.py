@@ -103,7 +103,7 @@ async def test_result_codes_map_to_verdicts(code, wanted):
 
 
 @pytest.mark.parametrize("length", range(len(SUCCESS)))
-async def test_truncated_response_is_unavailable(length):
+async def test_truncated_ldap_response_is_a_temporary_failure(length):
     assert await verdict(SUCCESS[:length]) is UNAVAILABLE
 
 
@@ -129,7 +129,7 @@ async def test_corrupted_response_is_never_accepted(position, octet):
         b"HTTP/1.1 200 OK\r\n\r\n",
     ],
 )
-async def test_unexpected_message_is_unavailable(message):
+async def test_unexpected_ldap_message_is_a_temporary_failure(message):
     assert await verdict(message) is UNAVAILABLE
 
 

@@ -118,7 +118,7 @@ MD5 = "$apr1$gW5aeVQD$UibKL4FGP9O2Z2nGi1UAd."
         ("ada:", "missing"),
     ],
 )
-async def test_rejection_reason_is_reported_without_hash(tmp_path, line, reason):
+async def test_password_file_explains_failed_login_without_revealing_password_hash(tmp_path, line, reason):
     path = tmp_path / "users"
     path.write_text(f"# users\n{line}\n")
     backend = PasswordFileBackend(str(path))

@@ -22,7 +22,7 @@ async def scan(engine: Scripted, content: bytes = b"x", timeout_s: float = 5.0) 
     return await spam_filter.scan(content, ORIGIN), errors
 
 
-async def test_filter_result_is_passed_through() -> None:
+async def test_spam_filter_result_is_passed_through() -> None:
     assert await scan(Scripted(HAM)) == (HAM, [])
 
 

@@ -32,7 +32,7 @@ def answer(**changes: Any) -> SpamResult:
     return parse_response(json.dumps(RESPONSE | changes).encode())
 
 
-def test_add_header_action_is_ham() -> None:
+def test_rspamd_add_header_action_is_ham() -> None:
     assert answer() == SpamResult("ham", "rspamd", 6.5, 15.0, ("WORD",), "add header")
     assert answer().to_json() == [
         {
@@ -52,7 +52,7 @@ def test_only_reject_action_is_spam_regardless_of_score() -> None:
     assert answer(action="no action", score=99).result == "ham"
 
 
-def test_skipped_scan_has_result_none() -> None:
+def test_scan_skipped_by_rspamd_has_result_none() -> None:
     result = answer(is_skipped=True, action="no action")
     assert (result.result, result.score, result.reason) == ("none", None, "skipped by Rspamd's settings")
 

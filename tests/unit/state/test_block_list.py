@@ -63,7 +63,7 @@ def test_added_block_takes_effect_despite_cached_lookup():
     assert blocks.find("192.0.2.1", NOW) is None
 
 
-def test_lookup_cache_is_bounded():
+def test_block_list_lookup_cache_is_bounded():
     blocks = BlockList([block("192.0.2.0/24")])
     for number in range(10_000):
         blocks.find(f"10.0.{number // 256}.{number % 256}", NOW)

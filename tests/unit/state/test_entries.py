@@ -38,7 +38,7 @@ ANN = Address("ann", "example.com")
         ("POSTMASTER", ("postmaster", "exact")),
     ],
 )
-def test_pattern_type_is_detected_and_pattern_normalized(text, expected):
+def test_address_pattern_type_is_detected_and_pattern_normalized(text, expected):
     assert parse_pattern(text) == expected
 
 

@@ -152,12 +152,12 @@ def test_contradictory_rule_fields_are_rejected(make):
         make()
 
 
-def test_warm_up_growth_ends_at_target():
+def test_ip_warm_up_daily_cap_stops_growing_at_target():
     assert build_growth_steps(50, 2, 300) == (50, 100, 200, 300)
     assert build_growth_steps(50, 1.5, 50) == (50,)
 
 
-def test_rule_id_depends_on_scope_and_whether_rule_is_automatic():
+def test_throttle_rule_id_depends_on_scope_and_whether_rule_is_automatic():
     limits = Limits(connections=1)
     one = Throttle(scope=Scope(domain="example.com"), limits=limits, **about())
     same = Throttle(scope=Scope(domain="example.com"), limits=Limits(connections=9), **about(reason="more"))

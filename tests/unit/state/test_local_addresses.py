@@ -86,7 +86,7 @@ def test_wildcards_do_not_match_bare_postmaster():
 
 
 @pytest.mark.parametrize("kind", ["wildcard", "regex"])
-def test_find_returns_matching_rule_even_when_cached(kind):
+def test_local_address_lookup_returns_matching_rule_even_when_cached(kind):
     patterns = ["x-*@a.test", "*@*.b.test"] if kind == "wildcard" else [r"x-.*@a\.test", r".*@.*\.b\.test"]
     found = local_addresses(*patterns, kind=kind)
     for _ in range(2):
@@ -129,7 +129,7 @@ def test_invalid_or_oversized_regex_is_rejected(pattern):
         compile_pattern(pattern, "regex")
 
 
-def test_lookup_cache_is_bounded():
+def test_local_address_lookup_cache_is_bounded():
     found = local_addresses("x*@a.test")
     for number in range(10_000):
         found.find(Address(f"y{number}", "a.test"))
@@ -154,6 +154,6 @@ def test_address_extension_matches_base_address(text: str, delimiters: str, expe
     assert (table.find(address(text), delimiters) is not None) is expected
 
 
-def test_known_domains_are_the_literal_domains_in_patterns() -> None:
+def test_local_domains_are_taken_from_address_patterns_without_domain_wildcards() -> None:
     assert local_addresses("a@a.test", "b*@b.test", "c@*", "postmaster").known_domains == {"a.test", "b.test"}
     assert local_addresses(r"(a|b)@C\.test$", r"a@.*\.test", kind="regex").known_domains == {"c.test"}

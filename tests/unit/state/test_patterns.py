@@ -62,7 +62,7 @@ def test_combined_matching_agrees_with_individual_patterns(whole):
         assert together.matching(text) == alone
 
 
-def test_large_pattern_set_is_split_across_automata():
+def test_large_pattern_list_is_split_across_several_re2_sets():
     patterns = [(rf"x{number}(?:[a-z0-9]{{1,60}}-?){{1,12}}y", "regex") for number in range(100)]
     together = PatternSet(patterns, full_match=False)
     assert len(together._sets) > 1
@@ -88,6 +88,6 @@ def test_invalid_stored_pattern_is_skipped():
         compile_pattern("(", "regex")
 
 
-def test_covering_domains_go_from_exact_to_widest_wildcard():
+def test_wildcard_domain_lookup_goes_from_exact_name_to_widest_wildcard():
     assert covering_domains("a.example.com") == ("a.example.com", "*.example.com", "*.com")
     assert covering_domains("") == ("",)

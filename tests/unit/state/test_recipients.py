@@ -53,7 +53,7 @@ def test_suppression_matches_by_pattern_sender_and_tag(pattern, fields, expected
     assert suppressed(suppression(pattern, **fields), tags=("x", "spring")) is expected
 
 
-def test_match_includes_reason_and_expiry():
+def test_suppression_match_includes_reason_and_expiry():
     live = rules_with(suppression("example.com", reason="asked to", for_s=60))
     found = find_suppression(live, ANN, sender_domain="", tags=())
     assert (found.pattern, found.reason, found.expires_at) == ("example.com", "asked to", START + timedelta(seconds=60))
@@ -83,7 +83,7 @@ def test_suppressions_can_be_added_replaced_removed_and_expire(pattern):
     assert (reason(), len(table)) == (None, 0)
 
 
-def test_reasons_beyond_limit_are_dropped_but_suppression_applies(monkeypatch):
+def test_suppression_reasons_beyond_limit_are_dropped_but_suppression_applies(monkeypatch):
     monkeypatch.setattr(suppressions, "MAX_REASONS", 2)
     live = rules_with(*(suppression(f"{n}@example.com", reason=str(n)) for n in range(4)))
     reasons = [
@@ -93,6 +93,7 @@ def test_reasons_beyond_limit_are_dropped_but_suppression_applies(monkeypatch):
 
 
 def test_most_specific_forced_error_wins():
+    """A forced error is a rule that gives matching recipients a fixed SMTP error instead of delivery."""
     errors = [
         ForcedError(pattern="*@*.com", code=450, text="wide", status="", **about()),
         ForcedError(pattern="*.com", code=450, text="below", status="", **about()),

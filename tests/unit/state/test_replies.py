@@ -54,7 +54,7 @@ def test_only_start_of_long_reply_is_matched():
     assert not matches(ReplyPattern(text="x"), 421, None, "é" * 100_000 + "x")
 
 
-def test_matching_pattern_with_lowest_position_wins():
+def test_first_matching_reply_pattern_in_rule_order_wins():
     wide, narrow = flood(1, code="421"), flood(2, Scope(domain="example.com"), code="4")
     reply_fields = {"status": None, "text": ""}
     assert find_flood_pattern(rule_set(narrow, wide), place(), code=421, **reply_fields) == wide
@@ -62,7 +62,7 @@ def test_matching_pattern_with_lowest_position_wins():
     assert find_flood_pattern(rule_set(narrow, wide), place(domain="example.org"), code=450, **reply_fields) is None
 
 
-def test_response_pattern_also_requires_state_tag_and_scope():
+def test_response_pattern_rule_also_matches_on_smtp_stage_tag_and_scope():
     pattern = ResponsePattern(
         position=1, reply=ReplyPattern(text="blocked"), scope=Scope(pool="bulk"), state="rcptto", tag="spring",
         action="retry", delay_s=600, **about(),

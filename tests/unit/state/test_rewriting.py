@@ -60,7 +60,7 @@ def test_rules_apply_in_order_and_at_most_once():
     assert (result.recipient, result.rules) == ("xann@a.example", (a_to_b.id, b_to_a.id, longer.id))
 
 
-def test_last_flag_stops_further_rules():
+def test_rewrite_rule_marked_as_last_stops_further_rules():
     rules = [rule(1, recipient="*@a.example", is_last=True), rule(2, recipient="*@*", new_recipient="x@b.example")]
     assert recipients(*rules, recipient="ann@a.example") == "ann@a.example"
     assert recipients(*rules, recipient="ann@c.example") == "x@b.example"

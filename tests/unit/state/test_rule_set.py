@@ -22,7 +22,7 @@ from tests.support.rules import START, Clock, about, place, rule_set
 PEM = generate("ed25519-sha256")
 
 
-def test_pause_with_latest_expiry_is_reported():
+def test_longest_lasting_of_overlapping_delivery_pauses_is_reported():
     clock = Clock()
     live = rule_set(
         Pause(scope=Scope(), **about(for_s=60, reason="short")),
@@ -40,7 +40,7 @@ def test_pause_with_latest_expiry_is_reported():
     assert (reason("example.com"), reason("example.org"), reason("example.net")) == ("long", "for ever", None)
 
 
-def test_warm_up_cap_grows_daily_and_counts_per_source_and_day():
+def test_ip_warm_up_cap_grows_daily_and_counts_per_source_ip_and_day():
     live = rule_set(
         WarmUp(scope=Scope(pool="new"), starts_on=date(2026, 3, 1), steps=(50, 100, 0), **about()),
         WarmUp(scope=Scope(pool="new", domain="*.example.com"), starts_on=date(2026, 3, 1), steps=(5,), **about()),
@@ -80,7 +80,7 @@ def test_dkim_key_signs_its_domains_during_its_validity_period():
     assert dkim_keys(live, "example.org") == []
 
 
-def test_pool_is_found_by_name_and_by_member():
+def test_ip_pool_is_found_by_name_and_by_member():
     bulk = Pool(name="bulk", members=(PoolMember("192.0.2.1", 3), PoolMember("192.0.2.2")), **about())
     live = rule_set(bulk, Pool(name="all", members=(PoolMember("192.0.2.1"),), **about()))
     assert find_pool(live, "bulk") == bulk
@@ -150,6 +150,7 @@ class Added:
 
 @pytest.mark.parametrize("one_for_sources", [True, False])
 def test_flood_pattern_pauses_and_then_throttles_temporarily(one_for_sources):
+    """A flood pattern is a rule that matches a remote server's rate-limit replies."""
     added = Added()
     pattern = FloodPattern(
         position=1, reply=ReplyPattern(code="421"), pause_s=60, limits=Limits(connections=1), limits_s=600,
@@ -167,7 +168,7 @@ def test_flood_pattern_pauses_and_then_throttles_temporarily(one_for_sources):
     assert compute_limits(added.live, place()).connections is None
 
 
-def test_repeated_flood_extends_pause_only_occasionally():
+def test_repeated_rate_limit_replies_extend_automatic_pause_only_occasionally():
     added = Added()
     for _ in range(1000):
         added.pause(100)
@@ -181,7 +182,7 @@ def test_repeated_flood_extends_pause_only_occasionally():
     assert added.is_paused()
 
 
-def test_unsaved_rule_survives_reload_until_saved():
+def test_automatic_pause_not_yet_saved_to_database_survives_rule_reload():
     added = Added()
     added.pause(100)
     added.live.replace("pauses", control_of_nothing())
@@ -196,7 +197,7 @@ def control_of_nothing():
     return build_index("pauses", [])
 
 
-def test_callbacks_run_only_for_actual_changes():
+def test_rule_change_callbacks_run_only_for_actual_changes():
     changes: list[frozenset[str]] = []
     live = rule_set()
     live.on_change(changes.append)

@@ -35,7 +35,7 @@ IN_ORDER = [
 ]
 
 
-def test_scopes_are_ordered_most_specific_first():
+def test_matching_rule_scopes_are_ordered_most_specific_first():
     assert found(*reversed(IN_ORDER)) == IN_ORDER
 
 
@@ -52,7 +52,7 @@ def test_scopes_are_ordered_most_specific_first():
         Scope(source="192.0.2.1", domain="example.org"),
     ],
 )
-def test_scope_for_other_source_pool_domain_or_site_does_not_match(scope):
+def test_rule_for_other_source_ip_pool_domain_or_site_does_not_match(scope):
     assert found(scope, Scope(source="192.0.2.9")) == []
 
 
@@ -60,7 +60,7 @@ def test_site_matching_is_case_insensitive():
     assert found(Scope(site="relay.example.org"), site="Relay.Example.ORG") == [Scope(site="relay.example.org")]
 
 
-def test_source_and_site_scopes_do_not_match_before_routing():
+def test_rules_for_a_source_ip_or_site_do_not_match_before_routing():
     assert found(*IN_ORDER, source=None, pools=(), site=None) == [
         Scope(domain="a.b.example.com"),
         Scope(domain="*.example.com"),

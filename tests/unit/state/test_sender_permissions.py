@@ -137,6 +137,6 @@ def test_per_user_rule_replaces_default_until_it_expires() -> None:
         ("allowed_properties", "ips=x"),
     ],
 )
-def test_value_that_could_never_match_is_rejected(name: str, text: str) -> None:
+def test_sender_permission_value_that_could_never_match_is_rejected(name: str, text: str) -> None:
     with pytest.raises(ValueError, match=r"expected|empty"):
         parse(name, text)

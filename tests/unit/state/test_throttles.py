@@ -59,7 +59,7 @@ def test_zero_overrides_limit_of_broader_throttle():
         ({"scope": Scope(domain="*.com"), "one_for_sites": True}, place(domain="example2.com"), True),
     ],
 )
-def test_counters_are_per_source_and_destination_unless_shared(options, other, shared):
+def test_throttle_counters_are_per_source_ip_and_destination_unless_shared(options, other, shared):
     live = rule_set(per_minute(5, **options))
     first, second = compute_limits(live, place()), compute_limits(live, other)
     assert (first.messages_per_minute.counter == second.messages_per_minute.counter) is shared

@@ -42,7 +42,7 @@ KEY = {"domain": "example.com", "selector": "s", "pem": "", "algorithm": "rsa-sh
         ("warm_ups", {"source": "192.0.2.1", "steps": (5,), "starts_on": date(2026, 4, 1), "expires_at": NOW + DAY}),
     ],
 )
-def test_unusable_rule_is_rejected_but_still_loads(type_name: str, values: dict[str, Any]) -> None:
+def test_unusable_rule_cannot_be_added_but_loads_if_already_stored(type_name: str, values: dict[str, Any]) -> None:
     rule_type = RULE_TYPES[type_name]
     stored_rule = rule_type.build_rule(values, NOW, is_new=False)
     assert from_json(rule_type.rule_class, to_json(stored_rule)).id == stored_rule.id

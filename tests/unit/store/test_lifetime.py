@@ -24,7 +24,7 @@ DAY = timedelta(days=1)
         (99, [-1], False, "mark"),  # rewritten after it was marked
     ],
 )
-def test_retention_decision_depends_on_age_markers_and_references(
+def test_retention_of_stored_message_depends_on_age_marker_objects_and_references(
     day: int, marked_on: list[int], referenced: bool, action: str
 ):
     released_note = f"{NAME}~{'0' * 16}~of~1"
@@ -38,5 +38,5 @@ def test_retention_decision_depends_on_age_markers_and_references(
 @pytest.mark.parametrize(
     "body", ['{"key": "%s.1.2"}', '{"mime": {"attachments": [{"key":"%s"}]}}', '{"key": "%s', r'["{\"key\":\"%s\"}"]']
 )
-def test_references_are_found_anywhere_in_a_body(body: str, encoding: str):
+def test_message_store_keys_are_found_anywhere_in_a_queued_message(body: str, encoding: str):
     assert find_referenced_names((body % NAME).encode(encoding)) == {NAME}

@@ -105,7 +105,7 @@ def test_events_below_log_level_are_dropped(events, sink, lowest):
     }
 
 
-def test_bug_event_has_truncated_error_and_traceback(events, sink):
+def test_unexpected_exception_is_logged_with_truncated_error_and_traceback(events, sink):
     def fail(depth):
         if depth == 0:
             raise RuntimeError("no such luck " + "x" * 20_000)

@@ -96,7 +96,7 @@ def test_write_error_is_ignored_and_history_recovers(tmp_path):
     assert harness.find("r.2")
 
 
-def test_follower_reads_each_complete_new_event_once(harness):
+def test_tailing_message_history_reads_each_complete_new_event_once(harness):
     harness.write(DELIVERY_FAILED, message_id="r.1", outcome="failed")
     follower = HistoryFollower(harness.directory)
     harness.write(DELIVERY_FAILED, message_id="r.2", outcome="failed")

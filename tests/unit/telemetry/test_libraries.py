@@ -32,7 +32,7 @@ def events():
     root.handlers, root.level = handlers, level
 
 
-def test_only_warnings_and_above_become_events(events):
+def test_only_library_warnings_and_above_reach_the_event_log(events):
     logging.getLogger("aiormq").info("hello")
     logging.getLogger("aiormq").warning("lost %s", "it")
     assert events.said == [{"logger": "aiormq", "reason": "lost it"}]

@@ -107,7 +107,7 @@ def test_summary_hides_the_proxy_address():
     assert "10.0.0.7" not in trace.answer
 
 
-def test_edited_export_is_not_attributed_to_the_script():
+def test_trace_attributes_changes_in_reimported_mail_to_edited_export_not_script():
     entry, _ = build_entry(DEFERRED | {"forward_path": "bob@example.com"}, EventDetail({IMPORT_HEADER: "1f"}))
     (trace,) = build_traces([ACCEPTED, entry])
     assert "script" not in trace.steps[1].title
@@ -130,7 +130,7 @@ def test_dead_lettered_message_is_not_traced_as_consumed():
 @pytest.mark.parametrize(
     "inbox_event", [{"event": "message.consumed"}, {"event": "message.cancelled", "copy_id": f"{ID}.1"}]
 )
-def test_copies_keep_their_envelope_when_an_inbox_event_is_recorded_late(inbox_event):
+def test_traces_of_script_copies_keep_their_envelope_when_inbox_event_is_recorded_late(inbox_event):
     envelopes = {"copy.a": ("list@shop.example", "bob@example.com"), "copy.b": ("", "eve@example.com")}
     copies = [
         DELIVERED | {"copy_id": copy_id, "reverse_path": sender, "forward_path": recipient}
@@ -183,7 +183,7 @@ def test_ordinal_suffixes_are_correct() -> None:
 @pytest.mark.parametrize(
     "recipients", [["ann@example.com"], ["bob@example.com"], ["ann@example.com", "cy@example.com"]]
 )
-def test_api_inbox_mail_has_one_trace_for_each_script_copy(recipients):
+def test_mail_injected_into_inbox_has_one_trace_per_copy_made_by_script(recipients):
     injected = {
         "at": ACCEPTED["at"], "event": "message.injected", "message_id": f"{ID}.1", "forward_path": "ann@example.com",
         "queue": "inbox",

@@ -76,7 +76,7 @@ def matches(text, record=DEFERRED):
         "event:deferred -site:google",
     ],
 )
-def test_each_term_type_matches_its_event(text):
+def test_each_type_of_search_term_matches_a_log_event(text):
     assert matches(text)
 
 

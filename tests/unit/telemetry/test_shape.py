@@ -13,7 +13,7 @@ pytestmark = pytest.mark.compiled
 RECEIVED = {"envelope": "a@example.org", "connection": {"remote-ip": "192.0.2.1"}, "tags": ["one"], "body": "7bit"}
 
 
-def test_per_recipient_properties_and_trace_headers_are_not_changes():
+def test_per_recipient_properties_and_received_header_do_not_count_as_script_changes():
     before = build_shape({**RECEIVED, "extracted": {"subject": "x"}}, 500, ["subject"])
     after = build_shape({**RECEIVED, "message-id": "x.1", "recipient": "b@example.com"}, 500, ["received", "subject"])
     assert diff_shapes(before, json.loads(json.dumps(after))) == []
@@ -45,7 +45,7 @@ def test_values_of_secret_and_custom_properties_are_not_stored():
     assert [change.name for change in diff_shapes(build_shape({}, 0, None), after)] == [*secret]
 
 
-def test_header_names_are_deduplicated_and_none_if_truncated():
+def test_message_summary_lists_each_header_name_once_or_none_if_headers_are_too_long():
     assert field_names(b"Subject: x\r\n folded: no\r\nX-A: 1\r\nx-a: 2\r\n\r\nBody: no\r\n") == ["subject", "x-a"]
     assert field_names(b"Subject: only") == ["subject"]
     assert field_names(b"X: y\r\n" * MAX_PREFIX_BYTES) is None

@@ -37,7 +37,7 @@ async def fail():
     raise KeyError("order")
 
 
-async def test_failure_is_logged_and_other_tasks_keep_running(events, logged):
+async def test_background_task_failure_is_logged_and_other_tasks_keep_running(events, logged):
     async with BackgroundTasks(events) as tasks:
         other = tasks.start(asyncio.Event().wait())
         tasks.start(fail())
@@ -47,7 +47,7 @@ async def test_failure_is_logged_and_other_tasks_keep_running(events, logged):
     assert logged == [("bug", "KeyError: 'order'")]
 
 
-async def test_failure_is_logged_as_bug_without_event_log(events, logged, monkeypatch):
+async def test_background_task_failure_falls_back_to_python_logging_without_event_log(events, logged, monkeypatch):
     monkeypatch.setattr(logging.getLogger(BUG_LOGGER), "handlers", [LibraryHandler(events)])
     monkeypatch.setattr(logging.getLogger(BUG_LOGGER), "propagate", False)
     tasks = BackgroundTasks()
@@ -69,7 +69,7 @@ async def test_periodic_action_survives_failures_and_logs_each_streak_once(event
     assert logged == [("bug", "KeyError: 1"), ("bug", "KeyError: 3")]
 
 
-async def test_long_lived_function_is_restarted_until_it_returns(events, logged, monkeypatch):
+async def test_crashed_background_task_is_restarted_until_it_returns(events, logged, monkeypatch):
     monkeypatch.setattr(tasks_module, "RESTART_DELAY_S", 0)
     errors = [KeyError(1), KeyError(2)]
 

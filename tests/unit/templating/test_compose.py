@@ -57,7 +57,7 @@ def texts(message: EmailMessage) -> dict[str, str]:
         (None, "ann@example.org"),
     ],
 )  # fmt: skip
-def test_to_accepts_strings_objects_and_lists_and_defaults_to_recipient(value, read):
+def test_to_header_is_built_from_strings_objects_and_lists_and_defaults_to_recipient(value, read):
     assert composed(MIME | {"to": value})["to"] == read
 
 
@@ -81,7 +81,7 @@ def test_non_ascii_recipient_enables_smtputf8():
     assert "To: jörg@example.org\r\n".encode() in message.content
 
 
-def test_data_inside_mime_is_used_but_top_level_data_wins():
+def test_template_data_inside_mime_property_is_used_but_top_level_data_wins():
     mime = {"from": "a@example.com", "text": "{$name} {$points}", "data": {"name": "Ann", "points": 1}}
     order = {"envelope": "a@example.com", "recipient": "b@example.org", "mime": mime, "data": {"points": 2}}
     for given, text in ((order, b"Ann 2"), ({**order, "data": None}, b"Ann 1")):

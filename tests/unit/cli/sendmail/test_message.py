@@ -83,7 +83,7 @@ def completed(content: bytes) -> bytes:
     return add_missing_headers(content, author=AUTHOR, hostname="host.test", now=NOW)
 
 
-def test_complete_message_is_unchanged() -> None:
+def test_message_with_date_from_and_message_id_is_unchanged() -> None:
     content = b"DATE: x\r\nfrom: y\r\nMessage-Id: z\r\n\r\nbody\r\n"
     assert completed(content) == content
 

@@ -71,7 +71,7 @@ async def test_responses_survive_restart_and_interrupted_requests_are_not_rerun(
 
 
 def test_every_creating_post_endpoint_accepts_idempotency_key(client: TestClient) -> None:
-    """Tests and content requests change nothing, and imports are safe to repeat."""
+    """The /test and /content endpoints change nothing, and /import is safe to repeat."""
     paths = client.get("/api/v1/openapi.json").json()["paths"]
     without = [
         path
@@ -82,7 +82,7 @@ def test_every_creating_post_endpoint_accepts_idempotency_key(client: TestClient
     assert [path for path in without if not path.endswith(("/test", "/import", "/content"))] == []
 
 
-async def test_request_stored_by_an_older_version_is_recognised(tmp_path: Path) -> None:
+async def test_idempotent_api_request_stored_by_an_older_version_is_recognised(tmp_path: Path) -> None:
     """A retry across an upgrade must not send the mail twice."""
     once, answer = IdempotencyStore(tmp_path / "requests.db", ttl_s=3600), StoredResponse(202, b"{}")
     await once.begin(b"old name", b"body")
@@ -90,7 +90,7 @@ async def test_request_stored_by_an_older_version_is_recognised(tmp_path: Path) 
     assert await once.begin(b"new name", b"normalised body", b"old name") == answer
 
 
-async def test_requests_stored_by_previous_release_are_replayed_and_erased(tmp_path):
+async def test_idempotent_api_responses_stored_by_previous_release_are_replayed_and_erased_on_expiry(tmp_path):
     path = tmp_path / "requests.db"
     with closing(sqlite3.connect(path, isolation_level=None)) as db:
         db.executescript("""PRAGMA journal_mode = WAL;

@@ -92,7 +92,7 @@ async def test_missing_date_and_message_id_are_added(start):
     ],
     ids=["present", "signed as absent", "added by edits", "composed at delivery"],
 )
-async def test_content_that_needs_no_headers_is_unchanged(start, message):
+async def test_injected_content_is_unchanged_if_no_header_must_be_added(start, message):
     api = await start()
     await api.inject(RAW | message | {"recipient": "you@example.com"})
     assert [orjson.loads(each.body)["mime"] for each in await api.scan("outbox")] == [message["mime"]]
@@ -186,7 +186,7 @@ async def test_large_mail_is_stored_once_and_stays_readable(start, tmp_path):
         assert (received.reply_text, received.attachments) == ("new", [])
 
 
-async def test_mail_in_the_inbox_is_waiting_for_the_script_and_can_be_cancelled(start, tmp_path):
+async def test_mail_injected_into_inbox_is_tracked_as_awaiting_consumer_script(start, tmp_path):
     api = await start("--www-inject-queue=inbox")
     [id] = (await api.inject(RAW | {"recipient": "ann@example.com"})).json()["ids"]
     records = list(read_history(tmp_path / "history"))

@@ -337,7 +337,7 @@ def test_smarthost_passwords_are_masked_and_survive_editing(console: ConsoleFact
 
 
 @pytest.mark.parametrize("path", ["/api/v1/tokens", "/api/v1/tokens%0A", "/tokens%0A", "/signing/keys%0A"])
-def test_operators_cannot_create_secrets(console: ConsoleFactory, path: str) -> None:
+def test_operator_role_cannot_create_secrets(console: ConsoleFactory, path: str) -> None:
     """The router and the permission check must agree on the path."""
     client = console(www_auth=LOGINS, www_roles=ROLES)
     log_in(client, "bob")

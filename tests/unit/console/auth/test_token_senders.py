@@ -43,7 +43,7 @@ async def checked(directory: Path, author: str = "ada@example.com") -> AsyncIter
         await state.quotas.close()
 
 
-async def test_template_keeps_the_from_header_that_was_checked(tmp_path: Path) -> None:
+async def test_templated_from_header_cannot_change_after_sender_permission_check(tmp_path: Path) -> None:
     """Templates are rendered again at delivery, when the time is different."""
     async with checked(tmp_path, "{if $smarty.now > 30000000000}boss{else}ada{/if}@example.com") as injection:
         message = render_message(decode_outbox(injection.queue_message.body), now=datetime(3000, 1, 1, tzinfo=UTC))

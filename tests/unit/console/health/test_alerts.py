@@ -94,7 +94,7 @@ def test_tag_pause_is_not_described_as_pausing_all_mail(harness: Harness) -> Non
 
 
 async def test_mail_paused_before_routing_is_listed_under_its_site(harness: Harness) -> None:
-    """Its domain does not become a second site."""
+    """A site is all domains that share a set of MX hosts. The domain does not become a second site."""
     harness.add_history("deferred", 2, mx_host=SITE)
     harness.add_history("parked", 3, site="example.com", reason="pause")
     harness.report(["delivery.parked", "example.com", "", "pause", 3], at=harness.now)
@@ -122,7 +122,7 @@ def test_deferral_rate_above_ten_percent_is_reported(harness: Harness) -> None:
     assert harness.trends() == []
 
 
-def test_rejections_are_compared_with_the_last_week(harness: Harness) -> None:
+def test_site_rejection_rate_is_reported_only_if_higher_than_last_week(harness: Harness) -> None:
     """A site that always rejects this much is not reported."""
     harness.report(["delivery.failed", SITE, "", "", 8], ["delivery.delivered", SITE, "", "", 92], at=harness.now - 60)
     harness.add_history("delivered", 970, days_ago=2)

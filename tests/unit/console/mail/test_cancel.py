@@ -160,7 +160,7 @@ async def test_message_consumed_during_scan_is_not_reported_as_cancelled(
     assert (await relay.cancel(query="to:ann", dry_run=False)).ids == ["marked"]
 
 
-async def test_cancel_by_search_selects_only_the_matching_message_without_id(relay: Relay) -> None:
+async def test_cancel_by_search_tells_apart_messages_that_have_no_message_id(relay: Relay) -> None:
     for name, code in (("full", 452), ("busy", 451)):
         properties = {"envelope": "ada@shop.example", "recipient": "ann@example.com", "mime": name}
         amqp_id = format_amqp_id(name, compute_checksum(properties))
@@ -182,8 +182,8 @@ async def test_user_filter_cancels_only_that_users_mail(relay: Relay) -> None:
     assert (await relay.cancel(query="user:Ann", dry_run=False)).ids == ["ann"]
 
 
-async def test_local_mail_cannot_be_cancelled(relay: Relay) -> None:
-    """Its script would get it anyway."""
+async def test_mail_in_local_queue_cannot_be_cancelled(relay: Relay) -> None:
+    """The consumer script of that queue would get it anyway."""
     await relay.receive("a")
     await relay.receive("b", queue="local")
     assert await relay.preview("a.1", "b.1") == {"a.1": "cancelled", "b.1": "not_queued"}
@@ -248,7 +248,7 @@ async def publish_copy(relay: Relay, queue: str, recipient: str, message_id: str
     return copy_id
 
 
-async def test_inbox_mail_that_shares_a_custom_id_is_not_cancelled(relay: Relay) -> None:
+async def test_cancelling_one_recipient_spares_other_inbox_mail_with_same_message_id(relay: Relay) -> None:
     for recipient in ("ann@example.com", "bob@example.com"):
         await publish_copy(relay, "inbox", recipient, "newsletter")
         await relay.record(MESSAGE_INJECTED, "newsletter", recipient, queue="inbox")
@@ -345,7 +345,7 @@ async def test_resent_dead_letter_has_a_new_lifetime_and_is_not_cancelled(relay:
     assert not is_cancelled(relay, message)
 
 
-async def test_resend_does_not_compare_each_dead_letter_with_each_copy(
+async def test_cost_of_resending_dead_letters_is_linear_in_their_number(
     relay: Relay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ids = [await publish_copy(relay, "dead", "ann@example.com") for _ in range(40)]
@@ -357,7 +357,7 @@ async def test_resend_does_not_compare_each_dead_letter_with_each_copy(
     assert len(comparisons) <= 2 * len(ids)
 
 
-async def test_inbox_mail_that_shares_a_custom_id_is_counted_by_recipient(relay: Relay) -> None:
+async def test_inbox_messages_with_same_message_id_are_cancelled_and_counted_per_recipient(relay: Relay) -> None:
     recipients = ["ann@example.com", "bob@example.com", "eve@example.com"]
     for recipient in recipients:
         await publish_copy(relay, "outbox" if recipient == recipients[2] else "inbox", recipient, "newsletter")

@@ -67,7 +67,7 @@ HISTORIES = {
 
 
 @pytest.mark.parametrize(("steps", "status", "outcome"), HISTORIES.values(), ids=HISTORIES)
-def test_index_trace_and_cancel_agree_on_the_status(index, steps, status, outcome):
+def test_message_list_trace_and_cancel_agree_on_status_despite_clock_skew(index, steps, status, outcome):
     attempts = max(step.get("attempt", 0) for step in steps)
     for clocks in CLOCKS:
         events = make_events(steps, clocks)
@@ -99,7 +99,7 @@ def test_all_results_are_kept_when_a_message_id_is_reused(index):
         assert sorted(row.status for row in index_anew(index, batches)) == ["delivered", "duplicate"]
 
 
-def test_id_that_is_injected_again_is_a_new_message(index):
+def test_reinjecting_a_delivered_message_id_creates_a_new_message(index):
     events = make_events([INJECTED, attempt("delivered", 1), INJECTED])
     assert [row.status for row in index_anew(index, [events])] == ["queued", "delivered"]
     assert len(fold_pending(order_events(events), START, "inbox", "outbox")) == 1

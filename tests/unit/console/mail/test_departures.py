@@ -19,7 +19,7 @@ async def read_statuses(relay):
     return {row.id: row.status for row in (await relay.queries.search("")).rows}
 
 
-async def test_unacknowledged_message_is_not_marked_consumed_but_later_ones_are(relay):
+async def test_inbox_message_is_shown_as_consumed_only_after_script_acknowledges_it(relay):
     for id in ("held", "stored"):
         await relay.record(MESSAGE_ACCEPTED, id, "ann@example.com", queue="inbox", peer_ip="192.0.2.1")
         message = QueueMessage(body=b"{}", type=INBOX_TYPE, correlation_id=f"{id}.1")

@@ -180,7 +180,7 @@ def test_pagination_is_stable_while_new_messages_arrive(index: MailIndex) -> Non
     assert ids == [f"{each['message_id']}.1" for each in reversed(many)]
 
 
-def test_headline_of_later_pages_says_older_messages(index: MailIndex) -> None:
+def test_search_headline_says_older_messages_after_first_page(index: MailIndex) -> None:
     index.add([ACCEPTED | {"message_id": f"relay1.{number:026}", "forward_path": "ann@x.test"} for number in range(60)])
     first = find(index)
     assert "older" not in first.headline.text
@@ -223,7 +223,7 @@ def test_index_is_pruned_by_age_and_size(index: MailIndex) -> None:
     assert find(index).rows[0].id == f"relay1.{4999:026}.2"
 
 
-def test_digest_groups_waiting_mail_by_cause_and_due_time(index: MailIndex) -> None:
+def test_queue_summary_groups_waiting_mail_by_cause_and_due_time(index: MailIndex) -> None:
     parked = attempt("parked", 2, reason="pause", next_attempt_at=(AT + timedelta(minutes=90)).isoformat())
     parked |= {"message_id": f"{ACCEPTED['message_id']}.2", "forward_path": "bob@example.net", "attempt": None}
     index.add([ACCEPTED, DEFERRED, parked, ACCEPTED | {"message_id": "with the script"}])
@@ -355,7 +355,7 @@ def test_history_files_are_merged_in_time_order(tmp_path: Path, monkeypatch: pyt
     assert (len(times), times) == (104, sorted(times))
 
 
-def test_headline_counts_the_messages_that_reached_one_recipient(index: MailIndex) -> None:
+def test_recipient_search_headline_counts_delivered_messages(index: MailIndex) -> None:
     index.add([ACCEPTED, ACCEPTED | {"message_id": f"relay1.{1:026}"}])
     assert find(index, "to:ann@example.com").headline.text.startswith("None of 2 ")
     index.add([DELIVERED])

@@ -36,7 +36,7 @@ def attempts(word: str, hours_ago: float, number: int, site: str = "mx.test", **
     ]  # fmt: skip
 
 
-def test_reports_are_unchanged_after_old_hours_are_merged(index: MailIndex) -> None:
+def test_delivery_reports_are_unchanged_after_old_hourly_counts_are_merged(index: MailIndex) -> None:
     refused = {"reply_code": 550, "enhanced_code": "5.1.1", "reply_text": "no such user"}
     for hours_ago in (30, 50, 75, 100, 168 + 15):  # some hours of different days
         index.add(attempts("delivered", hours_ago, 14) + attempts("failed", hours_ago, 7, **refused))

@@ -41,7 +41,7 @@ def delivered(known: ConsoleState, now: int) -> None:
     )
 
 
-def test_pagination_terminates_while_sort_order_changes(known: ConsoleState) -> None:
+def test_site_list_pagination_terminates_while_sort_order_changes(known: ConsoleState) -> None:
     names = [f"mx{number}.test" for number in range(120)]
     now, pages, cursor, rng = int(time.time()), 0, None, random.Random(1)
     while pages == 0 or cursor is not None:

@@ -47,7 +47,7 @@ def test_outages_recoveries_and_restarts_are_marked() -> None:
     assert texts(traffic.timeline) == ["Broker down", "mx.test throttled", "Broker restored", "relay2 restarted"]
 
 
-def test_overlapping_marker_labels_show_only_the_newest() -> None:
+def test_chart_shows_only_the_newest_of_overlapping_marker_labels() -> None:
     marks = [Mark(at=AT + timedelta(hours=hours), text=f"change {hours}") for hours in (2, 3, 12)]
     numbers: list[int | None] = [5] * 144
     chart = charts.build_traffic_chart(

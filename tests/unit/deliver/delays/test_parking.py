@@ -32,6 +32,7 @@ def test_parking_headers_round_trip():
 
 
 def test_park_count_increments_while_queue_is_full_and_resets_otherwise():
+    """Parked mail waits in a delay queue without using up a delivery attempt."""
     full = Postponed(15, "full", site="mx")
     once = parse_parking_headers(build_parking_headers(full, LATER, NOW, None))
     twice = parse_parking_headers(build_parking_headers(full, LATER, NOW, once))
@@ -69,6 +70,6 @@ def test_malformed_parking_headers_are_ignored(headers):
     assert parse_parking_headers(headers) is None
 
 
-def test_only_parking_headers_are_copied():
+def test_copying_headers_of_postponed_mail_omits_broker_headers():
     headers = build_parking_headers(Postponed(1, "pause"), LATER, NOW, None)
     assert copy_parking_headers({**headers, "x-death": "1"}) == headers

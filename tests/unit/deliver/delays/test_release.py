@@ -71,7 +71,7 @@ def harness() -> Harness:
     return Harness()
 
 
-def test_shortening_or_removing_a_pause_releases_mail(harness: Harness) -> None:
+def test_shortening_or_removing_a_delivery_pause_releases_postponed_mail(harness: Harness) -> None:
     late, later = (START + timedelta(hours=hours) for hours in (1, 2))
     assert not harness.set("pauses", pause(expires_at=late))
     assert not harness.set("pauses", pause(expires_at=later))
@@ -82,7 +82,7 @@ def test_shortening_or_removing_a_pause_releases_mail(harness: Harness) -> None:
     assert not harness.set("pauses")
 
 
-def test_raising_or_removing_a_limit_releases_mail(harness: Harness) -> None:
+def test_raising_or_removing_a_rate_limit_releases_postponed_mail(harness: Harness) -> None:
     harness.set("throttles", throttle(10))
     line = harness.line()
     assert not harness.is_released("throttle", **{"parked-line": line})
@@ -94,7 +94,7 @@ def test_raising_or_removing_a_limit_releases_mail(harness: Harness) -> None:
     assert harness.is_released("throttle", **{"parked-line": line})
 
 
-def test_expiry_of_a_limit_releases_mail(harness: Harness) -> None:
+def test_expiry_of_a_rate_limit_releases_postponed_mail(harness: Harness) -> None:
     end = START + timedelta(hours=1)
     harness.set("throttles", throttle(10, expires_at=end, automatic=True))
     line = harness.line()
@@ -105,7 +105,7 @@ def test_expiry_of_a_limit_releases_mail(harness: Harness) -> None:
     assert harness.freed.next_expiry() is None
 
 
-def test_adding_automatic_limit_releases_nothing(harness: Harness) -> None:
+def test_adding_a_throttle_releases_no_postponed_mail(harness: Harness) -> None:
     assert not harness.set("throttles", throttle(10, automatic=True))
     assert harness.set("throttles", throttle(10, automatic=True), throttle(7))
 
@@ -120,8 +120,8 @@ def test_malformed_message_is_not_released(harness: Harness, body: bytes) -> Non
     assert harness.freed.select(DelayedMessage(body, {"parked-reason": "pause"})) is None
 
 
-def test_mail_on_a_paused_route_stays_parked(harness: Harness) -> None:
-    """The sweep cannot select the route again, so parking saves it."""
+def test_mail_on_a_paused_route_is_not_released_until_pause_is_removed(harness: Harness) -> None:
+    """The route is saved with the postponed message, because it cannot be selected again on release."""
     harness.set("pauses", Pause(scope=Scope(), route="ses", **about()))
     rules = DeliveryRules(
         harness.control,

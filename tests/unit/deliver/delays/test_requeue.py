@@ -64,11 +64,13 @@ def parked(reason: str, **message: Any) -> DelayedMessage:
         (DelayedMessage({"recipient": "a@b.example"}, {"parked-reason": "other"}, delay_s=60), "other"),
     ],
 )
-def test_delay_cause_comes_from_headers_or_body(waits: DelayedMessage, cause: DelayReason) -> None:
+def test_reason_for_delay_of_queued_mail_is_read_from_amqp_headers_or_body(
+    waits: DelayedMessage, cause: DelayReason
+) -> None:
     assert QueuedMail(waits).cause == cause
 
 
-def test_requeued_message_is_unchanged_except_for_marker_headers() -> None:
+def test_requeued_message_is_unchanged_except_for_requeue_and_redelivered_headers() -> None:
     waits = parked("pause")
     queue_message = mark_for_requeue(waits)
     assert (queue_message.body, queue_message.publish_id, queue_message.priority) == (waits.body, "amqp-id", 2)
@@ -109,6 +111,6 @@ def test_scheduled_mail_is_not_flushed_by_default() -> None:
     assert RequeueFilter(causes=frozenset({"scheduled"})).select(waits) is not None
 
 
-def test_unknown_site_matches_no_site_filter() -> None:
+def test_mail_with_unknown_destination_site_matches_no_site_filter() -> None:
     assert not matches_site("", "")
     assert not matches_site("*.example", "")

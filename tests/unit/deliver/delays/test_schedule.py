@@ -46,7 +46,7 @@ def turn(*, due=None, seen=None, expires=None):
         ({"seen": -86401, "due": 100}, "expire"),
     ],
 )
-def test_action_depends_on_due_time_and_expiry(times, action):
+def test_message_is_attempted_postponed_or_expired_according_to_due_time_and_expiry(times, action):
     assert turn(**times).action == action
 
 

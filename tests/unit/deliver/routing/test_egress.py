@@ -35,7 +35,8 @@ def test_message_ips_override_defaults_without_fallback():
     assert sources("192.0.2.9", defaults=DEFAULTS) == SourceIps(("192.0.2.9",), is_mandatory=True)
 
 
-def test_mapped_ip_is_preferred_but_can_fall_back_to_defaults():
+def test_mapped_source_ip_is_preferred_but_can_fall_back_to_default_ips():
+    """A mapped IP is the local IP on which the message was received."""
     selected = sources("192.0.2.9", local_ip="192.0.2.9", defaults=DEFAULTS)
     assert selected.preferred == ("192.0.2.9",)
     assert set(selected.fallback) == set(DEFAULTS)

@@ -46,7 +46,7 @@ async def outcomes(
     return tasks, Counter(task.get_name() for task in tasks if task.done() and isinstance(task.exception(), Postponed))
 
 
-async def test_excess_messages_for_slow_domain_are_postponed() -> None:
+async def test_excess_messages_for_domain_with_slow_dns_are_postponed() -> None:
     servers = GatedLookups()
     tasks, postponed = await outcomes(
         SlowLookupLimiter(prefetch=1000, rng=random.Random(1)), ["slow.test"] * 100, servers
@@ -57,7 +57,7 @@ async def test_excess_messages_for_slow_domain_are_postponed() -> None:
     assert done.count("found") == MAX_WAITING_PER_DOMAIN
 
 
-async def test_slow_domains_together_hold_at_most_a_quarter_of_prefetch() -> None:
+async def test_domains_with_slow_dns_together_hold_at_most_a_quarter_of_amqp_prefetch() -> None:
     servers = GatedLookups()
     names = [f"{number}.test" for number in range(50) for _ in range(10)]
     tasks, postponed = await outcomes(SlowLookupLimiter(prefetch=400, rng=random.Random(1)), names, servers)
@@ -77,7 +77,7 @@ async def test_slow_domain_does_not_block_others_and_recovers() -> None:
     assert found == ["found"] * 100
 
 
-async def test_cancelling_caller_cancels_its_lookup() -> None:
+async def test_cancelling_caller_cancels_its_dns_lookup() -> None:
     ended: list[str] = []
 
     async def look() -> str:
@@ -97,7 +97,7 @@ async def test_cancelling_caller_cancels_its_lookup() -> None:
     assert ended == ["cleaned up"]
 
 
-async def test_timeout_error_from_lookup_propagates() -> None:
+async def test_timeout_error_from_dns_lookup_propagates() -> None:
     async def fail() -> str:
         raise TimeoutError("its own")
 

@@ -67,7 +67,7 @@ def test_offline_state_is_per_source_ip(harness):
     assert harness.online("127.0.0.3") == [FIRST, SECOND]
 
 
-def test_oldest_tracked_address_is_evicted_at_limit(harness, monkeypatch):
+def test_failure_tracking_evicts_oldest_remote_address_at_limit(harness, monkeypatch):
     monkeypatch.setattr(offline, "MAX_TRACKED_ADDRESSES", 10)
     harness.fail(FAILURE_THRESHOLD)
     for number in range(10):

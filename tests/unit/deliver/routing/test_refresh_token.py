@@ -14,7 +14,7 @@ from mtaq.state.refresh_tokens import LEASE, RefreshTokenStore
 LOGIN = OAuth2Login(user="ann@example.com", refresh_token="configured")
 
 
-async def test_failed_load_saves_token_but_keeps_another_process_lease(tmp_path):
+async def test_oauth_refresh_token_is_saved_after_failed_load_without_releasing_another_process_lock(tmp_path):
     now = utc_now()
     store = RefreshTokenStore(f"sqlite:///{tmp_path}/later/rules.db", lambda: now)
     token = RefreshToken(LOGIN, store, pytest.fail)
@@ -27,7 +27,7 @@ async def test_failed_load_saves_token_but_keeps_another_process_lease(tmp_path)
     assert store.try_lease(LOGIN).token == "rotated"
 
 
-async def test_expired_lease_does_not_release_its_successor(tmp_path):
+async def test_process_whose_oauth_refresh_lock_expired_does_not_release_next_holders_lock(tmp_path):
     now = utc_now()
     store = RefreshTokenStore(f"sqlite:///{tmp_path}/rules.db", lambda: now)
     async with RefreshToken(LOGIN, store, pytest.fail).lease():
@@ -36,7 +36,7 @@ async def test_expired_lease_does_not_release_its_successor(tmp_path):
     assert store.try_lease(LOGIN) is None
 
 
-async def test_own_lease_is_released(tmp_path):
+async def test_oauth_refresh_lock_is_released_by_its_holder(tmp_path):
     now = utc_now()
     store = RefreshTokenStore(f"sqlite:///{tmp_path}/rules.db", lambda: now)
     async with RefreshToken(LOGIN, store, pytest.fail).lease():

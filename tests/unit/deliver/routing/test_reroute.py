@@ -148,7 +148,7 @@ async def test_each_ip_is_tried_once_when_the_site_rejects_them_all() -> None:
     assert harnesses[path[-1] - 1].result("retry")["attempt"] == 1
 
 
-async def test_hosts_with_conflicting_ip_ownership_do_not_loop() -> None:
+async def test_mail_does_not_loop_between_hosts_that_disagree_on_who_has_its_source_ip() -> None:
     mx = FakeMx()
     async with hosts(mx, View(1, {B: {2}}), View(2, {B: {1}})) as harnesses:
         assert await follow(harnesses, mapped(B)) == [1, 2, 1]
@@ -173,6 +173,7 @@ async def test_unknown_ip_bounces_mail_only_if_the_database_is_reachable(is_curr
 
 
 async def test_unusable_mapped_ip_falls_back_to_a_default_ip_on_another_host() -> None:
+    """A mapped IP is the local IP on which the message was received."""
     mx, owners = FakeMx(), {"::1": {2}, A: {1}}
     async with hosts(mx, View(1, owners), View(2, owners), smtp_default_ips=(A,)) as harnesses:
         assert await follow(harnesses, mapped("::1")) == [1, 2, 1]

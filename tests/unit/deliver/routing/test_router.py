@@ -162,7 +162,7 @@ async def test_smarthost_may_have_private_address():
     assert (target.host, target.address, target.port) == ("relay", "10.0.0.1", 587)
 
 
-async def test_sink_address_overrides_smarthost_connection_but_not_site():
+async def test_smtp_sink_address_redirects_smarthost_connection_but_keeps_site_name():
     resolver = FakeResolver()
     found = router(resolver, smarthost="relay", smtp_sink_address="127.0.0.1", smtp_sink_port=2525)
     route = await found.route("example.com")

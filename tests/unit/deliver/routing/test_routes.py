@@ -204,7 +204,7 @@ def test_console_accepts_route_secrets_as_literal_values() -> None:
     assert "/etc/passwd" not in format_command(rule_type, parsed.texts)
 
 
-def test_console_cannot_redirect_a_secret_or_read_a_file() -> None:
+def test_console_route_edit_cannot_reuse_password_for_another_host_or_name_a_token_file() -> None:
     stored = RouteRule(name="a", hosts=("a.example",), username="ada", password="hunter2", **about())
     assert restore_secrets(replace(stored.masked(), tags=("new",)), stored).password == "hunter2"
     with pytest.raises(ValueError, match="password"):

@@ -259,7 +259,7 @@ async def test_connections_ramp_up_after_memory_pressure_ends(make_harness, cloc
     assert set(await asyncio.gather(*jobs)) == {ACCEPTED}
 
 
-async def test_no_more_connections_than_jobs(make_harness):
+async def test_no_more_connections_are_opened_than_messages_are_waiting(make_harness):
     b = make_harness()
     await b.prove()
     b.opener.gate.clear()
@@ -369,7 +369,7 @@ async def test_waiting_job_times_out_at_its_deadline(make_harness, monkeypatch):
     assert await busy is ACCEPTED
 
 
-async def test_unexpected_exception_fails_only_affected_jobs(make_harness):
+async def test_unexpected_exception_fails_only_affected_deliveries(make_harness):
     b = make_harness()
     b.opener.failures = [ZeroDivisionError("open")]
     with pytest.raises(ZeroDivisionError):
@@ -454,7 +454,7 @@ async def test_idle_connection_is_closed_to_free_slot_for_another_site(make_harn
     assert len(b.opener.opened) == 3
 
 
-async def test_slot_is_released_however_connection_ends(make_harness, fast_slot_polling):
+async def test_connection_slot_is_released_however_outbound_connection_ends(make_harness, fast_slot_polling):
     b = make_harness(slots=1)
     b.opener.failures = [HostFailure(DEAD), ZeroDivisionError("open")]
     assert await b.put() is DEAD
@@ -479,7 +479,7 @@ async def test_slot_is_released_however_connection_ends(make_harness, fast_slot_
     assert b.slots.held == set()
 
 
-async def test_shutdown_during_connect_releases_slot(make_harness):
+async def test_shutdown_during_connect_releases_connection_slot(make_harness):
     b = make_harness()
     b.opener.open_gate.clear()
     job = b.put()
@@ -492,7 +492,9 @@ async def test_shutdown_during_connect_releases_slot(make_harness):
     assert b.slots.held == set()
 
 
-async def test_job_that_times_out_waiting_for_slot_is_requeued_without_attempt(make_harness, monkeypatch):
+async def test_message_that_times_out_waiting_for_connection_slot_is_requeued_without_attempt(
+    make_harness, monkeypatch
+):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
     b = make_harness(slots=0)
     with pytest.raises(ShuttingDown):
@@ -505,7 +507,7 @@ async def test_job_that_times_out_waiting_for_slot_is_requeued_without_attempt(m
     assert not b.dispatcher.queues()
 
 
-async def test_waiter_cancelled_as_slot_is_granted_releases_it(fast_slot_polling):
+async def test_connection_slot_is_released_if_waiter_is_cancelled_as_it_is_granted(fast_slot_polling):
     slots = FakeSlots(0)
     queue = slot_queue.SlotQueue(slots, close_idle=lambda: None, on_full=lambda: None)
     first, second = (asyncio.create_task(queue.acquire()) for _ in range(2))
@@ -550,7 +552,7 @@ async def outcome(job: asyncio.Task[AttemptResult]) -> AttemptResult | Exception
     return result
 
 
-async def test_rate_limit_holds_a_few_jobs_and_postpones_the_rest(make_harness, clock):
+async def test_rate_limit_keeps_a_few_messages_in_memory_and_postpones_the_rest(make_harness, clock):
     b = make_harness()
     jobs = [b.put(f"user{n}", limits=limited(messages_per_minute=60)) for n in range(10)]
     await b.settle()
@@ -569,7 +571,7 @@ async def test_rate_limit_holds_a_few_jobs_and_postpones_the_rest(make_harness, 
     assert len(b.opener.opened) == 1
 
 
-async def test_job_with_reservation_goes_before_new_jobs(make_harness, clock):
+async def test_postponed_message_with_reserved_send_time_goes_before_new_messages(make_harness, clock):
     b = make_harness()
     limits = limited(messages_per_minute=60)
     first = [b.put(limits=limits) for _ in range(9)]
@@ -591,7 +593,7 @@ async def test_job_with_reservation_goes_before_new_jobs(make_harness, clock):
     assert isinstance(newcomer.exception(), Postponed)
 
 
-async def test_job_requeued_early_keeps_reservation_unless_limits_changed(make_harness):
+async def test_message_requeued_early_keeps_reserved_send_time_unless_rate_limits_changed(make_harness):
     b = make_harness()
     limits = limited(messages_per_minute=1)
     jobs = [b.put(limits=limits) for _ in range(3)]
@@ -686,7 +688,7 @@ async def test_throttle_can_limit_messages_per_connection(make_harness):
     assert [connection.message_count for connection in b.opener.opened] == [2, 2, 1]
 
 
-async def test_process_over_its_share_gives_up_connections_on_request(make_harness, clock):
+async def test_process_over_its_share_of_site_connections_closes_some_on_request(make_harness, clock):
     b = make_harness(processes=2, delivery_connections_per_site=4)
     await b.prove()
     b.opener.gate.clear()
@@ -703,7 +705,7 @@ async def test_process_over_its_share_gives_up_connections_on_request(make_harne
     await asyncio.gather(*jobs)
 
 
-async def test_process_requests_connections_only_when_below_its_share(make_harness):
+async def test_process_asks_others_to_close_connections_only_when_below_its_share_of_site_limit(make_harness):
     b = make_harness(processes=2, delivery_connections_per_site=4)
     b.slots.elsewhere[b"site mx"] = 4
     job = b.put()
@@ -741,7 +743,7 @@ async def test_jobs_beyond_ready_queue_limit_are_postponed_with_backoff(make_har
     assert await asyncio.gather(running, *jobs[:2]) == [ACCEPTED] * 3
 
 
-async def test_slow_site_sheds_jobs_under_memory_pressure(make_harness, clock, monkeypatch):
+async def test_excess_mail_for_slow_site_is_postponed_under_memory_pressure(make_harness, clock, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
     b = make_harness(delivery_connections_per_site=1)
     b.opener.gate.clear()
@@ -774,7 +776,7 @@ async def test_burst_after_idle_period_does_not_mark_site_as_slow(make_harness, 
     assert set(await asyncio.gather(*jobs)) == {ACCEPTED}
 
 
-async def test_unresponsive_sites_together_hold_at_most_a_quarter_of_prefetch(make_harness, monkeypatch):
+async def test_unresponsive_sites_together_hold_at_most_a_quarter_of_amqp_prefetch(make_harness, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
     for module in (pool, ready):
         monkeypatch.setattr(module, "SILENT_THRESHOLD_S", 0.0)
@@ -791,7 +793,7 @@ async def test_unresponsive_sites_together_hold_at_most_a_quarter_of_prefetch(ma
     assert set(await asyncio.gather(*waiting)) == {ACCEPTED}
 
 
-async def test_in_flight_jobs_count_toward_limit_for_unresponsive_sites(make_harness, clock, monkeypatch):
+async def test_messages_being_sent_count_toward_prefetch_limit_for_unresponsive_sites(make_harness, clock, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
     b = make_harness(prefetch=400)
     b.opener.gate.clear()

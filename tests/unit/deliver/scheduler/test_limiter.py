@@ -98,7 +98,7 @@ def test_daily_cap_stops_further_messages():
     assert [path_limiter.try_acquire_daily() for _ in range(3)] == [True, True, False]
 
 
-def test_reservation_interval_follows_strictest_limit():
+def test_reserved_send_times_are_spaced_by_strictest_rate_limit():
     clock = Clock()
     assert limiter(clock, messages_per_minute=60).interval_s(10, 100) == pytest.approx(MINUTE_S / 60)
     assert limiter(clock, messages_per_minute=60, bytes_per_minute=1000).interval_s(500, 100) == pytest.approx(30.5)
@@ -106,7 +106,7 @@ def test_reservation_interval_follows_strictest_limit():
     assert limiter(clock, connections_per_minute=6).interval_s(10, 10) == pytest.approx(MINUTE_S / 60)
 
 
-def test_changed_limits_start_a_new_reservation_queue():
+def test_changed_rate_limits_ignore_previously_reserved_send_times():
     clock = Clock()
     slow, fast = limiter(clock, messages_per_minute=1), limiter(clock, messages_per_minute=600)
     assert slow.reservation_key != fast.reservation_key
@@ -117,7 +117,7 @@ def test_changed_limits_start_a_new_reservation_queue():
     assert fast.backlog_s() == 0
 
 
-def test_backlog_includes_interval_of_last_sent_message():
+def test_rate_limit_backlog_includes_interval_after_last_sent_message():
     clock = Clock()
     path_limiter = limiter(clock, messages_per_minute=1)
     path_limiter.try_acquire_message(1)

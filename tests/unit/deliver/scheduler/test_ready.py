@@ -51,7 +51,7 @@ def test_own_cpu_saturation_does_not_mark_site_as_slow(strained, done, room):
     assert queue.capacity == pytest.approx(room)
 
 
-def test_capacity_is_limited_only_when_jobs_wait_too_long():
+def test_site_queue_size_is_capped_only_when_messages_wait_too_long():
     queue = ready_queue()
     for second in range(3600, 3660):
         queue.jobs.add(job(second - ready.LATE_THRESHOLD_S / 2))
@@ -65,7 +65,7 @@ def test_capacity_is_limited_only_when_jobs_wait_too_long():
     assert queue.capacity < math.inf
 
 
-def test_postponed_jobs_return_before_site_queue_empties():
+def test_postponed_messages_return_before_site_queue_empties():
     queue, rng = ready_queue(), random.Random(1)
     queue.backlog_throughput = 10.0
     waits = [queue.postpone_overflow(job(times=50), rng).wait_s for _ in range(6000)]
@@ -73,7 +73,7 @@ def test_postponed_jobs_return_before_site_queue_empties():
     assert 150 < max(waits[3000:]) <= ready.MAX_OVERFLOW_DELAY_S
 
 
-async def test_cancelled_job_is_dropped_when_batch_is_put_back():
+async def test_cancelled_delivery_is_dropped_when_multi_recipient_batch_is_requeued():
     queue, jobs = ready_queue(), [job() for _ in range(3)]
     for each in jobs:
         each.future = asyncio.get_running_loop().create_future()

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.compiled
 
 
 @pytest.mark.parametrize(("is_lmtp", "resent"), [(False, 2), (True, 0)], ids=["smtp", "lmtp"])
-def test_failure_after_the_content_is_resent_unless_it_is_per_recipient(is_lmtp, resent):
+def test_multi_recipient_failure_after_final_dot_is_resent_individually_for_smtp_but_not_lmtp(is_lmtp, resent):
     results = [
         AttemptResult(state="message", result="error", code=452, status="4.2.2", description="Mailbox full"),
         AttemptResult(state="message", result="error", code=550, status="5.1.1", description="No user", final=True),

@@ -186,7 +186,7 @@ def test_pkix_or_malformed_record_is_unusable(record):
     assert usable_records([record]) == ()
 
 
-def test_cyclic_chain_terminates(host):
+def test_cyclic_certificate_chain_fails_dane_validation(host):
     key = issue("loop").key
     first = issue("loop", authority=True, key=key)
     ring = [issue("loop", first, authority=True, key=key) for _ in range(2 * MAX_CHAIN_LENGTH)]

@@ -90,7 +90,7 @@ def site(tmp_path: Path) -> Site:
     return Site(tmp_path)
 
 
-async def test_policy_is_fetched_once(site):
+async def test_mta_sts_policy_is_fetched_once(site):
     assert [await site.mode() for _ in range(3)] == ["enforce"] * 3
     assert site.fetched == ["a.test"]
 
@@ -219,7 +219,7 @@ async def test_policy_applies_even_if_it_cannot_be_saved(site):
     assert "cannot save" in site.lines.of("mta_sts.unavailable")[0]["reason"]
 
 
-async def test_in_memory_cache_is_bounded(site, monkeypatch):
+async def test_in_memory_mta_sts_cache_is_bounded(site, monkeypatch):
     monkeypatch.setattr(mta_sts_policies, "MAX_DOMAINS", 1)
     site.policies._cache["other.test"] = (None, site.clock())
     assert await site.mode() == "enforce"
@@ -247,7 +247,7 @@ def test_policy_files_round_trip_and_corrupt_ones_are_ignored(tmp_path):
     assert list(store.all()) == []
 
 
-def test_prune_removes_earliest_expiring_and_half_written_files(tmp_path, monkeypatch):
+def test_mta_sts_cache_prunes_earliest_expiring_policies_and_half_written_files(tmp_path, monkeypatch):
     monkeypatch.setattr(mta_sts_store, "MAX_FILES", 2)
     store = PolicyStore(tmp_path)
     for domain, days in (("a", 3), ("b", 2), ("c", 4), ("d", 1)):

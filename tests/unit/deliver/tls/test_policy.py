@@ -264,7 +264,7 @@ async def test_dane_is_not_used_without_dnssec_validated_mx():
     assert summarize(await tls_plan("opportunistic", HERE, trusts_dnssec=False))[0] == "opportunistic"
 
 
-async def test_configured_host_uses_dane_but_not_mta_sts():
+async def test_explicitly_configured_next_hop_uses_dane_but_not_mta_sts():
     named = Route(MX, (MxHost(0, MX),), 25, is_configured=True)
     assert summarize(await tls_plan("opportunistic", HERE, "enforce", named))[0] == "dane"
     assert summarize(await tls_plan("opportunistic", {}, "enforce", named))[0] == "opportunistic"

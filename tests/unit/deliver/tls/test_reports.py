@@ -107,7 +107,7 @@ async def test_reports_are_held_until_a_dkim_key_exists(instance):
     assert len(instance.published) == 1
 
 
-async def test_counts_of_all_processes_go_into_one_report(instance):
+async def test_session_counts_of_all_processes_go_into_one_tls_report(instance):
     one, two = instance.process("1"), instance.process("2")
     for process in (one, two):
         process.session_counter.count("a.test", session())
@@ -175,7 +175,7 @@ async def test_no_report_if_tlsrpt_record_was_removed(instance):
     assert list(instance.directory.glob("20*")) == []
 
 
-async def test_counts_survive_restart(instance):
+async def test_tls_report_session_counts_survive_restart(instance):
     for _ in range(3):
         process = instance.process("1")
         await process.session_counter.load()
@@ -255,7 +255,7 @@ async def test_mta_sts_fetch_failures_are_counted(instance):
     assert (failing.result_type, failing.reason, times) == ("sts-policy-fetch-error", "404", 1)
 
 
-async def test_policies_and_failures_beyond_limit_are_dropped_and_counted(instance, monkeypatch):
+async def test_tls_report_policies_and_failures_beyond_limit_are_dropped_and_counted(instance, monkeypatch):
     monkeypatch.setattr(session_counts, "MAX_POLICIES", 2)
     monkeypatch.setattr(session_counts, "MAX_FAILURES", 2)
     before = session_counts.DROPPED_SESSIONS._value.get()
@@ -269,7 +269,7 @@ async def test_policies_and_failures_beyond_limit_are_dropped_and_counted(instan
     assert session_counts.DROPPED_SESSIONS._value.get() - before == 2 + 3
 
 
-async def test_corrupt_count_file_is_ignored_and_failed_write_is_retried(instance):
+async def test_corrupt_tls_session_count_file_is_ignored_and_failed_write_is_retried(instance):
     process = instance.process("1")
     process.session_counter.count("a.test", session())
     await process.run_once()
