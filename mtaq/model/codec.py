@@ -1,4 +1,3 @@
-# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Encode and decode the JSON properties that carry message content."""
 
 from __future__ import annotations
