@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from mtaq.deliver.delays.parking import Postponed
 from mtaq.limits.memory import MemoryBudget, MemoryLease
-from mtaq.model.errors import StoreUnavailable
 from mtaq.model.message import StoredBody
 from mtaq.model.records import replace
 from mtaq.model.stored_key import StoredKey
@@ -55,7 +55,8 @@ class BodyLoader:
             lease: Grows by the size of a large body that is loaded.
 
         Raises:
-            StoreError: The body cannot be read, or other large messages have used the memory budget for too long.
+            Postponed: Other large messages have used the memory budget for too long.
+            StoreError: The body cannot be read.
         """
         body = transaction.stored
         assert body is not None
@@ -69,7 +70,7 @@ class BodyLoader:
             elif peer.chunking and peer.binarymime:
                 return transaction
             if not await lease.reserve(body.size_bytes, timeout_s=MEMORY_WAIT_S):
-                raise StoreUnavailable("too many large messages are being converted at once")
+                raise Postponed(MEMORY_WAIT_S, "storage")
         return replace(transaction, content=await body.read(transaction.content), stored=None, stored_bytes=0)
 
     async def _scan(self, body: StoredBody) -> _BodyScan:

@@ -84,7 +84,7 @@ async def test_stored_body_too_large_to_load_is_sent_without_folding_its_overlon
         assert mx.mail[0].content == HEADER + SHORT_LINES * 3 + LONG_LINE
 
 
-async def test_stored_mail_needing_conversion_defers_at_memory_limit_while_other_mail_is_sent(
+async def test_stored_mail_needing_conversion_is_postponed_at_memory_limit_while_other_mail_is_sent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(stored_body, "MEMORY_WAIT_S", 0.01)
@@ -94,7 +94,8 @@ async def test_stored_mail_needing_conversion_defers_at_memory_limit_while_other
         await mx.wait_for(lambda: any("DATA" in dialog for dialog in mx.dialogs))
 
         await harness.deliver(await store_message(harness, SHORT_LINES + LONG_LINE, recipient="bob@example.net"))
-        assert (harness.result("retry")["state"], harness.result("retry")["code"]) == ("storage", 451)
+        assert [line["reason"] for line in harness.lines.of("delivery.parked")] == ["storage"]
+        assert "results" not in harness.queues.stored["outbox"][0].json
         clean = asyncio.create_task(
             harness.deliver(await store_message(harness, SHORT_LINES * 2, recipient="bob@example.net"))
         )
