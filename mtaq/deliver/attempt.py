@@ -233,7 +233,8 @@ class AttemptRunner:
                 return replace(result_from_store_error(error), site=context.site), rewritten_message
             except OutOfFiles as shortage:
                 raise self._postpone_for_fd_shortage(shortage, context.site) from shortage
-            except RulesChanged:
+            except RulesChanged as change:
+                change.with_traceback(None)  # a reference cycle through the job's future would keep the content
                 continue
             except (BadMessage, ClaimConflict, Postponed, ShuttingDown):
                 raise
@@ -274,7 +275,7 @@ class AttemptRunner:
 
             sources = SourceIps((None,)) if route.is_lmtp else self._select_sources(message, parking_state)
             result = await self._send(message, transaction, route, tls_requirement, sources.preferred, context)
-            if result.result == "accepted":
+            if result.result == "accepted" and feedback is None:
                 result.site = site
                 return result
             if sources.fallback and is_source_unusable(result):

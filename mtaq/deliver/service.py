@@ -354,6 +354,7 @@ class DeliveryService:
             if result.reason == CANCELLED:
                 await self._duplicate_filter.release(claimed_message.delivery, message, claim.has_idempotency_key)
         except Postponed as postponement:
+            postponement.with_traceback(None)  # a reference cycle through the job's future would keep the content
             return None, self._postpone(claimed_message, postponement, schedule, parking_state)
         duration_ms = int((self._loop.time() - started_at) * 1000)
         outcome = self._build_outcome(claimed_message, result, rewritten_message, schedule, duration_ms=duration_ms)

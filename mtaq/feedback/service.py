@@ -49,6 +49,8 @@ OUTAGE_PAUSE_S = 2.0
 #: Mail waits this long for its record. After that, no mail waits until a write is fast again, or for the quiet time.
 RECORD_TIMEOUT_S, FAST_WRITE_S, QUIET_S = 3.0, 1.0, 30.0
 SUPPRESS_RETRY_S = 30.0
+#: Beyond this, an address is suppressed only when it bounces again.
+MAX_PENDING_SUPPRESSIONS = 10_000
 PUBLISH_TIMEOUT_S = 15.0
 PRUNE_INTERVAL_S = 600.0
 #: How long to wait for another process that is publishing the same feedback.
@@ -164,7 +166,8 @@ class FeedbackService:
                         return await self.suppress(mail, feedback)
                     await asyncio.sleep(SUPPRESS_RETRY_S)
 
-        self._tasks.start(suppress())
+        if len(self._tasks) < MAX_PENDING_SUPPRESSIONS:
+            self._tasks.start(suppress())
 
     async def handle(self, token: str, mail: SentMail, feedback: Feedback) -> bool:
         """Act on verified feedback, unless this copy has had feedback of the type before; return whether it was new.

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import gc
 from datetime import date, timedelta
 from typing import Any
 
 import pytest
 
 from mtaq.model.times import format_time
+from mtaq.smtp.client_commands import Transaction
 from mtaq.state.replies import ReplyPattern
 from mtaq.state.rules.flood import FloodPattern
 from mtaq.state.rules.force_error import ForcedError
@@ -175,6 +177,25 @@ async def test_throttled_messages_are_delayed_one_rate_interval_apart():
         await delivery.deliver(outbox_json(), headers=headers)
         assert len(mx.mail) == 2
         assert "parked" not in str(delivery.queues.stored["success"][-1].queue_message.headers)
+
+
+async def test_throttled_messages_are_freed_without_the_cyclic_garbage_collector():
+    def count_transactions():
+        return sum(type(item) is Transaction for item in gc.get_objects())
+
+    async with SinkRelay() as (delivery, _):
+        limits = Limits(messages_per_minute=1)
+        set_rules(
+            delivery.control, "throttles", Throttle(**RULE_DEFAULTS, scope=Scope(domain="example.com"), limits=limits)
+        )
+        gc.disable()
+        try:
+            before = count_transactions()
+            for _ in range(30):
+                await delivery.deliver(outbox_json())
+            assert count_transactions() - before < 10
+        finally:
+            gc.enable()
 
 
 async def test_reply_matching_flood_pattern_pauses_later_deliveries_to_site():

@@ -20,6 +20,7 @@ import dkim
 import httpx
 import jsonschema
 import pytest
+from aiosmtpd.controller import Controller
 
 from mtaq.client.sync import connect
 from mtaq.model.times import format_time, utc_now
@@ -33,6 +34,7 @@ from tests.support.console import console_stack
 from tests.support.dns_server import DnsServer
 from tests.support.guide import blocks, section
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.slow
 
@@ -295,6 +297,33 @@ def test_restricted_api_token_can_send_unsubscribe_link_and_transcript_masks_ret
         return "MAIL FROM:<bounces+" in text and text
 
     assert return_path not in wait_until(read_transcript, "the transcript")
+
+
+@pytest.mark.parametrize("reply", ["250 2.0.0 queued from <{}>", "550 5.7.1 <{}> is blocked"])
+def test_result_masks_return_path_that_the_server_quotes(tmp_path, reply):
+    class Handler:
+        async def handle_DATA(self, server, session, envelope):
+            self.return_path = envelope.mail_from
+            return reply.format(envelope.mail_from)
+
+    handler, port, address = Handler(), free_port(), f"embedded://{tmp_path / 'queue'}"
+    relay = Relay(
+        tmp_path, address, feedback_address=ADDRESS, smarthost="127.0.0.1", smarthost_port=port,
+        rabbitmq_results="results",
+    )  # fmt: skip
+    with contextlib.ExitStack() as stack:
+        server = Controller(handler, hostname="127.0.0.1", port=port, ready_timeout=MAX_WAIT_S)
+        server.start()
+        stack.callback(server.stop)
+        stack.callback(relay.cleanup)
+        relay.start()
+        relay.wait_ready()
+        queues = stack.enter_context(connect(address))
+        queues.send("From: ada@example.org\r\n\r\nHello\r\n", ["bob@example.com"])
+        description = next(queues.consume("results"))["results"][0]["description"]
+    assert "bounces+" in handler.return_path
+    assert "<bounces+" in description
+    assert handler.return_path not in description
 
 
 def test_unsubscribe_port_serves_no_other_paths_and_rate_limits_token_guessing(operator):
