@@ -326,12 +326,8 @@ def _build_script_step(event: Record, inbound_record: Record | None, is_injected
     if inbound_record is not None and "shape" in inbound_record:
         changed = diff_shapes(inbound_record["shape"], event["shape"])
         if str(event.get("forward_path")).lower() not in map(str.lower, _list_recipients(inbound_record)):
-            changed.insert(
-                0,
-                Difference(
-                    "recipient", str(inbound_record.get("forward_path")), str(event.get("forward_path")), "changed"
-                ),
-            )
+            original = _find_original_recipient(event, inbound_record)
+            changed.insert(0, Difference("recipient", original, str(event.get("forward_path")), "changed"))
     if started_ms.isdecimal() and finished_ms.isdecimal():
         at, text = (
             datetime.fromtimestamp(int(finished_ms) / 1000, UTC),
@@ -355,6 +351,13 @@ def _build_script_step(event: Record, inbound_record: Record | None, is_injected
             title, author = "Changed before it was imported", "A script or an edit of the export"
         text = f"{text} {author} {join_with_and(parts) if parts else 'changed nothing'}.".strip()
     return TraceStep(at, "script", title, text, changed=changed)
+
+
+def _find_original_recipient(event: Record, inbound_record: Record) -> str:
+    """Return the recipient that a copy's message ID was issued for, or all of the transaction's if that is unknown."""
+    transaction_id, recipients = inbound_record.get("message_id"), enumerate(_list_recipients(inbound_record), 1)
+    by_message_id = {f"{transaction_id}.{number}": address for number, address in recipients}
+    return by_message_id.get(str(event.get("message_id")), str(inbound_record.get("forward_path")))
 
 
 def _describe_change(change: Difference) -> str:

@@ -141,6 +141,13 @@ def test_traces_of_script_copies_keep_their_envelope_when_inbox_event_is_recorde
     assert {trace.copy_id: (trace.sender, trace.recipient) for trace in traces} == envelopes
 
 
+def test_redirected_copy_names_only_its_own_original_recipient():
+    accepted = ACCEPTED | {"forward_path": "ann@example.com bob@example.com"}
+    copy = DEFERRED | {"message_id": f"{ID}.2", "forward_path": "archive@example.com"}
+    changes = [change for trace in build_traces([accepted, copy]) for step in trace.steps for change in step.changed]
+    assert [change.before for change in changes if change.name == "recipient"] == ["bob@example.com"]
+
+
 def test_long_subject_is_truncated_in_summary():
     (trace,) = build_traces([ACCEPTED | {"subject": "Your invoice " * 70}, DELIVERED])
     assert trace.answer.startswith("“Your invoice Your")
