@@ -21,8 +21,8 @@ MAX_SCANNED_MESSAGES = 20_000
 MAX_BATCH_BYTES = 32_000_000
 
 CONTENT_GONE_REASON = (
-    "the content is gone. Content is kept only in archive queues and in results with `keepmime`, "
-    "until they are consumed"
+    "the content is gone from the queues. Resending needs a copy in an archive queue, or a result with `keepmime`, "
+    "that has not been consumed"
 )
 _PENDING_STATUSES = ("waiting", "awaiting_script", "queued", "scheduled", "held", "paused", "deferred", "cancelling")
 

@@ -136,7 +136,8 @@ def _init_local(directory: Path, *, script: bool) -> int:
     if script:
         python_path = program_path.with_name("python")
         start_command += (
-            f"\n    {python_path} {directory / 'inbox_to_outbox.py'} --address embedded://{directory / 'queue'}"
+            f"\n    MTAQ_CONFIG={config_path} {python_path} {directory / 'inbox_to_outbox.py'} "
+            f"--address embedded://{directory / 'queue'}"
         )
     print(_NEXT_STEPS.format(configuration=config_path, mtaq=mtaq_command, start=start_command))
     return exits.OK

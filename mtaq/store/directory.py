@@ -182,7 +182,7 @@ class DirectoryBackend:
         if not self._has_marker():
             return StoreUnavailable(
                 f"{self._directory} has no {MARKER_NAME} file; "
-                "check that its volume is mounted, or start mtaq run first"
+                "check that its volume is mounted, or run mtaq once if the store is new"
             )
         return ContentLost(f"{name} is not in the message store")
 

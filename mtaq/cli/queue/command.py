@@ -47,7 +47,11 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     peek_parser.add_argument(
         "--delayed", action="store_true", help="show delayed messages instead, longest delay first"
     )
-    peek_parser.add_argument("--content", action="store_true", help="show the full content, with credentials masked")
+    peek_parser.add_argument(
+        "--content",
+        action="store_true",
+        help="show the full content, with credentials masked; JSON has only the key of stored content",
+    )
     move.add_parsers(commands)
     export.add_parsers(commands)
     inject_parser = add_command(subparsers, "inject", _run_inject, "submit JSON messages to the outbox")
