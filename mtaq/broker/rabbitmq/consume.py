@@ -12,6 +12,7 @@ import contextlib
 import functools
 import logging
 import uuid
+from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 
@@ -36,6 +37,10 @@ _MAX_PREFETCH = 2000
 
 _RETRY_DELAYS_S = (0.1, 0.5, 1.0, 2.0, 5.0)
 _CLOSE_TIMEOUT_S = 5.0
+#: A channel forwards at most this many acks and nacks to a quorum queue at once, and buffers the others.
+_BROKER_WINDOW_FRAMES = 32
+#: How long a quorum queue may take to apply an ack or nack.
+_APPLY_TIME_S = 1.0
 #: A consumer has stalled if its prefetch window stays full for this long without a message being settled.
 STALL_AFTER_S = 300.0
 
@@ -123,6 +128,7 @@ class AckBatcher:
         self._unacked_count = 0
         self._prefetch = prefetch
         self._full_since: float | None = None
+        self._frame_times: deque[float] = deque(maxlen=_BROKER_WINDOW_FRAMES)
         self._draining = False
         self._closing = False
         self._state_changed = asyncio.Event()
@@ -180,17 +186,27 @@ class AckBatcher:
                 await self._state_changed.wait()
                 self._state_changed.clear()
                 self._flush()
+            await self._wait_for_buffered_frames()
         # Close even after a failure, or the channel would hold its messages forever.
         with contextlib.suppress(BrokerUnavailable), translate_errors("closing a channel"):
             await self._wire.close()
+
+    async def _wait_for_buffered_frames(self) -> None:
+        """After a burst of frames, give the broker time to forward them, because closing discards its buffer.
+
+        AMQP confirms neither acks nor nacks, and a cancelled consumer has no request that would wait for them.
+        """
+        if len(self._frame_times) == _BROKER_WINDOW_FRAMES and not self.is_closed:
+            await asyncio.sleep(self._frame_times[0] + _APPLY_TIME_S - self._loop.time())
 
     def _flush(self) -> None:
         if self._flush_timer is not None:
             self._flush_timer.cancel()
             self._flush_timer = None
         self._pending_count, self._full_since = 0, None
-        channel_number = self.channel.number
+        channel_number, now = self.channel.number, self._loop.time()
         for tag, requeue, multiple in self._ledger.drain():
+            self._frame_times.append(now)
             self._wire.write(
                 requeue_frame(channel_number, tag) if requeue else ack_frame(channel_number, tag, multiple=multiple)
             )

@@ -15,6 +15,7 @@ from mtaq.broker.address import BrokerAddress, EmbeddedAddress, parse_addresses
 from mtaq.model.errors import BrokerUnavailable, TooLarge, UnconfirmedPublish
 from mtaq.model.queue_message import INBOX_TYPE, BrokerState, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.queues import MAX_WAIT_S, Inbox, publish_all, queue_message, unique_name, unique_queue
+from tests.support.waiting import until
 
 Connect = Callable[..., Awaitable[Broker]]
 
@@ -170,6 +171,29 @@ async def test_requeued_message_is_redelivered_while_neighbours_are_acknowledged
     c.ack()
     redelivery = (await inbox.wait(4))[3]
     assert (redelivery.body, redelivery.redelivered) == (b"b", True)
+
+
+@pytest.mark.parametrize("stops_first", [True, False])
+async def test_acks_sent_in_a_burst_just_before_close_take_effect(connect: Connect, stops_first: bool) -> None:
+    """A quorum queue buffers the end of a burst, and discards that buffer when the channel closes."""
+    first, second = await connect(), await connect()
+    queue = await unique_queue(first)
+    await publish_all(first, queue, map(str, range(300)))
+    inbox = Inbox()
+    consumer = first.consume(queue, prefetch=300, on_message=inbox)
+    messages = (await inbox.wait(300))[:300]
+    if stops_first:
+        await consumer.stop()
+    for requeued, acknowledged in zip(messages[::2], messages[1::2], strict=True):
+        requeued.requeue()
+        acknowledged.ack()
+    await first.close()
+    after = Inbox(ack=True)
+    second.consume(queue, prefetch=300, on_message=after)
+    await after.wait(150)
+    await publish_all(second, queue, ["last"])
+    await until(lambda: b"last" in after.bodies)
+    assert sorted(after.bodies) == sorted([b"last", *(message.body for message in messages[::2])])
 
 
 async def test_ack_and_requeue_after_close_are_ignored(connect: Connect) -> None:
