@@ -64,6 +64,7 @@ _NOTIFY_TIMEOUT_S = 1.0
 #: After this time, the history contains everything that happened before the request.
 _HISTORY_DELAY_S = 1.2 * WRITE_INTERVAL_S
 _UNCOUNTED_CAUTION = "Matching mail that a worker or script is holding cannot be counted, but will be cancelled too."
+_SCRIPT_CAUTION = "Matching mail that a script is still processing may be missing here, but is cancelled too."
 _HISTORY_CAUTION = "This search needs the history, so it misses mail that has not been recorded yet."
 _SUBJECT_CAUTION = "A negated word or subject spares all mail whose subject is missing or unknown, such as templates."
 
@@ -112,7 +113,7 @@ class CancelReport:
 
     Attributes:
         cutoff: Mail that arrived later is not affected.
-        may_match_more: Whether the cancellation may stop messages that a preview cannot count.
+        may_match_more: Whether the cancellation may stop messages that the report does not list.
         warnings: The steps that failed.
         cautions: The limits of the count.
     """
@@ -179,6 +180,7 @@ class _Canceller:
         self._needs_history = request.query is not None and self._query is None
         self._needs_subject = request.query is not None and excludes_by_subject(request.query)
         self._has_workers = True
+        self._may_script_hold_mail = False
         self._pending: list[PendingMessage] = []
         self._targets: set[Target] = set()
         self._counted: dict[str, Receipt] = {}  # these three by copy ID
@@ -296,6 +298,9 @@ class _Canceller:
         inbox = self._queues.rabbitmq_inbox
         if inbox and inbox != self._queues.rabbitmq_outbox and (await self._broker.depths([inbox]))[inbox] is not None:
             await scan_all(self._broker, inbox, visit)
+            # Once a script has published one copy of a message, the history cannot tell whether more will follow.
+            if (depth := await self._broker.inspect(inbox)) is not None:
+                self._may_script_hold_mail |= bool(depth.consumers if depth.unacked is None else depth.unacked)
         return receipts
 
     async def scan_dead_letters(self, *, should_delete: bool) -> None:
@@ -324,10 +329,15 @@ class _Canceller:
             cancellation = self._build_cancellation()
             await self._broker.scan(self._queues.rabbitmq_dead, exempt)
 
+    @property
+    def _stops_unlisted_mail(self) -> bool:
+        """Whether the condition can match mail that neither a scan nor the history has found."""
+        return not self._needs_history and self._request.outcome in ("all", "waiting")
+
     def build_preview(self) -> CancelReport:
         """Report what a cancellation would do."""
         self._list_messages(list(self._counted.values()), "cancelled")
-        if self._has_workers and not self._needs_history and self._request.outcome in ("all", "waiting"):
+        if (self._has_workers or self._may_script_hold_mail) and self._stops_unlisted_mail:
             self.report.may_match_more = True
             self.report.cautions.append(_UNCOUNTED_CAUTION)
         return self.report
@@ -357,6 +367,9 @@ class _Canceller:
             if delivery.get("message_id") in self._in_inbox:
                 cancelled.pop(delivery["message_id"], None)
         self._list_messages(list(cancelled.values()), "unconfirmed")
+        if self._may_script_hold_mail and self._stops_unlisted_mail:
+            report.may_match_more = True
+            report.cautions.append(_SCRIPT_CAUTION)
         await self._record(MESSAGE_CANCELLED, cancelled.values(), self._started_at)
         await self._record(MESSAGE_PURGED, self._dead_letters, utc_now(), self._queues.rabbitmq_dead)
         audit_text = f"{len(cancelled) + len(self._dead_letters):,} cancelled: {self._request.command}"

@@ -128,6 +128,7 @@ class Sequence:
         self.steps: list[str] = []
         self.exports: list[str] = []
         self.cancel_count = 0
+        self.possibly_uncounted: set[str] = set()  # selected by a cancel which warned that a script was holding mail
 
     def run(self):
         rng = self.rng
@@ -205,6 +206,8 @@ class Sequence:
         report = json.loads(done.stdout)
         self.steps.append(f"cancel {selection}: {report} {done.stderr}")
         self.cancel_count += 1
+        if report["may-match-more"]:
+            self.possibly_uncounted |= {submission.recipient for submission in selected if submission.action}
         for message in report["messages"]:
             if message["result"] != "not_queued":
                 submission = self.find(message["recipient"])
@@ -317,7 +320,9 @@ class Sequence:
         elif event.get("reason") == "cancelled":
             # A message that was still with the script stands for its later copies.
             is_reported = event["copy_id"] in submission.cancelled or (submission.action and submission.cancelled)
-            assert is_reported, self.describe(f"not reported: {event}")
+            assert is_reported or submission.recipient in self.possibly_uncounted, self.describe(
+                f"not reported: {event}"
+            )
         else:
             assert event["reply_code"] == 550, self.describe(f"failed: {event}")
 

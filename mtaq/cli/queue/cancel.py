@@ -134,11 +134,8 @@ def _print_report(report: CancelReport, *, as_json: bool, dry_run: bool) -> int:
             {"id": id, "recipient": recipient, "result": result, "copy-id": copy_id}
             for id, recipient, result, copy_id in report.messages
         ]
-        print(
-            json.dumps(
-                {"cancelled": cancelled_count, "deleted": deleted_count, "dry-run": dry_run, "messages": messages}
-            )
-        )
+        counts = {"cancelled": cancelled_count, "deleted": deleted_count}
+        print(json.dumps({**counts, "dry-run": dry_run, "may-match-more": report.may_match_more, "messages": messages}))
     else:
         print(
             f"{'would cancel' if dry_run else 'cancelled'} {cancelled_count} "

@@ -184,4 +184,4 @@ class CancelEffect(Effect):
     cutoff: datetime
     """Mail that arrived later is not affected. Pass on the cutoff of a dry run to cancel only what it counted."""
     may_match_more: bool
-    """Whether workers may be holding further messages, which a dry run cannot count."""
+    """Whether workers or scripts may be holding further messages, which are cancelled but could not be counted."""

@@ -21,8 +21,10 @@ from mtaq.state.cancellations import CANCELLATIONS, Cancellation, CancellationSy
 from mtaq.state.database import Database
 from mtaq.state.rule_set import build_live_rules
 from mtaq.telemetry.query import parse_query
+from tests.support.cli import run_cli
 from tests.support.delivery import FakeConsumed, outbox_json
 from tests.support.instance import ROOT, Relay, Sink, wait_until
+from tests.support.queues import unique_name
 
 MIME = "From: ada@example.org\r\nSubject: Spring\r\n\r\nWrong prices.\r\n"
 
@@ -160,3 +162,38 @@ def test_cancel_command_stops_every_message_it_reports_during_running_campaign(s
         assert delivered.isdisjoint(failed)
         del reported["inbox@example.com"]  # the script's copy has its own ID
         assert {name: message["copy-id"] for name, message in reported.items()}.items() <= failed.items()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+def test_cancel_warns_about_uncounted_mail_only_while_script_holds_a_message(backend, tmp_path, request):
+    """The script has published one copy, which was delivered, and publishes another after the cancellation."""
+    address = f"embedded://{tmp_path}/queue" if backend == "embedded" else request.getfixturevalue("rabbitmq").address
+    inbox, outbox = unique_name("inbox"), unique_name("outbox")
+    sink = Sink(tmp_path)
+    relay = Relay(
+        tmp_path, address, smarthost=f"[127.0.0.1]:{sink.port}", rabbitmq_inbox=inbox, rabbitmq_outbox=outbox,
+        smtp_tags="spring",
+    )  # fmt: skip
+
+    def cancel():
+        done = run_cli("cancel", "tag:spring", "--yes", "--json", "--config", str(relay.configuration))
+        return json.loads(done.stdout)["may-match-more"], "a script is still processing" in done.stderr
+
+    with contextlib.ExitStack() as stack:
+        for program in (sink, relay):
+            stack.callback(program.cleanup)
+            program.start()
+        relay.wait_ready()
+        queues = stack.enter_context(connect(address))
+        with smtplib.SMTP("127.0.0.1", relay.port) as smtp:
+            smtp.sendmail("ada@example.org", ["bob@example.com"], MIME)
+        with next(iter(queues.consume(inbox))) as message:
+            queues.publish(outbox, message)
+            wait_until(lambda: relay.events("delivery.delivered"), "the first copy")
+            assert cancel() == (True, True)
+            message["recipient"] = "archive@example.com"
+            queues.publish(outbox, message)
+        [failure] = wait_until(lambda: relay.events("delivery.failed"), "the second copy")
+        assert (failure["forward_path"], failure["reason"]) == ("archive@example.com", "cancelled")
+        assert cancel() == (False, False)
