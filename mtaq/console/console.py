@@ -157,7 +157,9 @@ class Console:
         self._cluster_stats = ClusterStats(self._state.queues.broker, settings, self._on_frame)
         self._frame_server = FrameServer(Path(settings.process.run_directory), self._cluster_stats.add_local_frame)
         self._rules = RuleService(
-            settings.database_address, recipient_delimiter=settings.reception.smtp_recipient_delimiter
+            settings.database_address,
+            on_change=self.refresh_rules,
+            recipient_delimiter=settings.reception.smtp_recipient_delimiter,
         )
         self.change_rules = self._rules.change
         self.evaluate_rules = self._rules.test

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple, TypeVar
 
@@ -44,10 +44,14 @@ class RuleService:
     """Access to the rule database at *address*.
 
     All methods raise ``StateUnavailable`` or ``TimeoutError`` if the database is unreachable.
+
+    Args:
+        on_change: Awaited after each change, so that cached rules are current before it is reported as done.
     """
 
-    def __init__(self, address: str, *, recipient_delimiter: str = "") -> None:
+    def __init__(self, address: str, *, on_change: Callable[[], Awaitable[None]], recipient_delimiter: str) -> None:
         self._address = address
+        self._on_change = on_change
         self._recipient_delimiter = recipient_delimiter
 
     async def list(self, type_name: str) -> RuleList:
@@ -116,7 +120,9 @@ class RuleService:
                 type_name, tuple(existing_rules), tuple(changed_ids - {rule.id for rule in existing_rules})
             )
 
-        return await self._with_database(operation)
+        undo = await self._with_database(operation)
+        await self._on_change()
+        return undo
 
     async def test(self, type_name: str, values: Mapping[str, Any]) -> Sequence[Row]:
         """Run the test command of a rule type on *values* and return its rows."""

@@ -286,10 +286,7 @@ def test_restricted_api_token_can_send_unsubscribe_link_and_transcript_masks_ret
     def inject(**changes):
         return operator.http.post("/api/v1/inject", json=mail | changes, headers=headers)
 
-    def is_restricted():
-        return inject(envelope="boss@example.org", recipient="probe@example.com").status_code == 403
-
-    wait_until(is_restricted, "the console to load the new rule")
+    assert inject(envelope="boss@example.org").status_code == 403
     assert inject(list="").status_code == 422
     [message_id] = inject().raise_for_status().json()["ids"]
     return_path, content = receive(operator.console_stack.sink, recipient)
