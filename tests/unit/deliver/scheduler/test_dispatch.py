@@ -449,9 +449,7 @@ async def test_idle_connection_is_closed_to_free_slot_for_another_site(make_harn
     await b.settle()
     assert b.opener.open_now == 2
     assert await b.put(route=site("third")) is ACCEPTED
-    await b.settle()
-    assert b.opener.open_now == 2
-    assert len(b.opener.opened) == 3
+    assert (len(b.opener.opened), b.opener.peak_connections) == (3, 2)
 
 
 async def test_connection_slot_is_released_however_outbound_connection_ends(make_harness, fast_slot_polling):
