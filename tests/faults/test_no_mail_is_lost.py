@@ -93,8 +93,8 @@ class Scenario:
 
     def wait_for_deliveries(self, count: int) -> None:
         """Wait until the sink has received *count* more messages."""
-        goal = len(self.sink.notes()) + count
-        wait_until(lambda: len(self.sink.notes()) >= goal, "more deliveries", RECOVERY_S)
+        goal = self.sink.count_messages() + count
+        wait_until(lambda: self.sink.count_messages() >= goal, "more deliveries", RECOVERY_S)
 
     def kill_workers(self, role: str) -> None:
         """Kill every process of *role* at once."""

@@ -208,6 +208,10 @@ class Sink(Program):
         """Return the log record of each message, ignoring an incomplete last line."""
         return self._lines.read(self.noted) if self.noted.exists() else []
 
+    def count_messages(self) -> int:
+        """Return the number of accepted messages. Unlike ``notes``, this is cheap enough to poll under load."""
+        return self.noted.read_bytes().count(b"\n") if self.noted.exists() else 0
+
     def contents(self) -> list[bytes]:
         """Return the content of every stored message."""
         directory = self.maildir / "new"
