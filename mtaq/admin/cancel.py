@@ -64,7 +64,7 @@ _NOTIFY_TIMEOUT_S = 1.0
 #: After this time, the history contains everything that happened before the request.
 _HISTORY_DELAY_S = 1.2 * WRITE_INTERVAL_S
 _UNCOUNTED_CAUTION = "Matching mail that a worker or script is holding cannot be counted, but will be cancelled too."
-_SCRIPT_CAUTION = "Matching mail that a script is still processing may be missing here, but is cancelled too."
+_SCRIPT_CAUTION = "Matching mail that a script has not finished may be missing here, but is cancelled too."
 _HISTORY_CAUTION = "This search needs the history, so it misses mail that has not been recorded yet."
 _SUBJECT_CAUTION = "A negated word or subject spares all mail whose subject is missing or unknown, such as templates."
 
@@ -175,12 +175,14 @@ class _Canceller:
     ) -> None:
         self._broker, self._settings, self._request, self._author = broker, settings, request, author
         self._search_history, self._queues = find_pending, settings.queues
+        inbox = settings.queues.rabbitmq_inbox
+        self._inbox = None if inbox == settings.queues.rabbitmq_outbox else inbox
         self._id, self._started_at = uuid.uuid4().hex, utc_now()
         self._query = request.query if request.query is not None and can_match_queued(request.query) else None
         self._needs_history = request.query is not None and self._query is None
         self._needs_subject = request.query is not None and excludes_by_subject(request.query)
         self._has_workers = True
-        self._may_script_hold_mail = False
+        self._has_unfinished_script = False
         self._pending: list[PendingMessage] = []
         self._targets: set[Target] = set()
         self._counted: dict[str, Receipt] = {}  # these three by copy ID
@@ -222,6 +224,7 @@ class _Canceller:
         Args:
             should_stamp: Whether to give an arrival time to ready mail that has none, by republishing it.
         """
+        await self._check_scripts()
         outbox, cancellation = self._queues.rabbitmq_outbox, self._build_cancellation()
         depth = (await self._broker.depths([outbox]))[outbox]
         self._has_workers = depth is not None and depth.consumers > 0
@@ -266,6 +269,7 @@ class _Canceller:
             return copy
 
         self._in_inbox = await self._scan_inbox(cancellation._replace(ids=frozenset(), query=None))
+        await self._check_scripts()
         for _ in range(_MAX_MARKING_SCANS):
             if (await self._scan_outbox(visit)).moved == len(marked):
                 self._confirmed |= {receipt.copy_id: receipt for receipt in marked}
@@ -295,13 +299,14 @@ class _Canceller:
                 if _build_target(receipt) not in cancelled:
                     receipts[receipt.copy_id] = receipt
 
-        inbox = self._queues.rabbitmq_inbox
-        if inbox and inbox != self._queues.rabbitmq_outbox and (await self._broker.depths([inbox]))[inbox] is not None:
-            await scan_all(self._broker, inbox, visit)
-            # Once a script has published one copy of a message, the history cannot tell whether more will follow.
-            if (depth := await self._broker.inspect(inbox)) is not None:
-                self._may_script_hold_mail |= bool(depth.consumers if depth.unacked is None else depth.unacked)
+        if self._inbox and (await self._broker.depths([self._inbox]))[self._inbox] is not None:
+            await scan_all(self._broker, self._inbox, visit)
         return receipts
+
+    async def _check_scripts(self) -> None:
+        """Note whether a script may hold mail. After its first copy, the history cannot tell if more will follow."""
+        if self._inbox and (depth := await self._broker.inspect(self._inbox)) is not None:
+            self._has_unfinished_script |= bool(depth.unacked or (depth.consumers and depth.unacked_ids is None))
 
     async def scan_dead_letters(self, *, should_delete: bool) -> None:
         """Find the selected dead letters, or exempt all dead letters from a request for waiting mail."""
@@ -337,7 +342,7 @@ class _Canceller:
     def build_preview(self) -> CancelReport:
         """Report what a cancellation would do."""
         self._list_messages(list(self._counted.values()), "cancelled")
-        if (self._has_workers or self._may_script_hold_mail) and self._stops_unlisted_mail:
+        if (self._has_workers or self._has_unfinished_script) and self._stops_unlisted_mail:
             self.report.may_match_more = True
             self.report.cautions.append(_UNCOUNTED_CAUTION)
         return self.report
@@ -366,8 +371,9 @@ class _Canceller:
             cancelled.pop(delivery.get("copy_id", ""), None)
             if delivery.get("message_id") in self._in_inbox:
                 cancelled.pop(delivery["message_id"], None)
+                self._has_unfinished_script = True
         self._list_messages(list(cancelled.values()), "unconfirmed")
-        if self._may_script_hold_mail and self._stops_unlisted_mail:
+        if self._has_unfinished_script and self._stops_unlisted_mail:
             report.may_match_more = True
             report.cautions.append(_SCRIPT_CAUTION)
         await self._record(MESSAGE_CANCELLED, cancelled.values(), self._started_at)

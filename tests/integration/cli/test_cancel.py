@@ -178,7 +178,7 @@ def test_cancel_warns_about_uncounted_mail_only_while_script_holds_a_message(bac
 
     def cancel():
         done = run_cli("cancel", "tag:spring", "--yes", "--json", "--config", str(relay.configuration))
-        return json.loads(done.stdout)["may-match-more"], "a script is still processing" in done.stderr
+        return json.loads(done.stdout)["may-match-more"], "a script has not finished" in done.stderr
 
     with contextlib.ExitStack() as stack:
         for program in (sink, relay):

@@ -266,6 +266,7 @@ async def test_duplicate_of_delivered_mail_is_not_reported_as_cancelled(relay: R
     record_events(relay.settings, DELIVERY_DELIVERED, [each | fields for each in deliveries], at=utc_now())
     effect = await relay.cancel(delivered_id, waiting_id, dry_run=False)
     assert {each.id: each.result for each in effect.results} == {delivered_id: "not_queued", waiting_id: "cancelled"}
+    assert effect.may_match_more == (queue == "inbox"), "the script may publish more copies"
 
 
 @pytest.mark.parametrize("amqp_type", [DSN_TYPE, OUTBOX_TYPE], ids=["first attempt", "retry"])
