@@ -12,14 +12,19 @@ import os
 import signal
 import time
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 
 import pytest
 
+from mtaq.broker import BrokerOptions, open_broker
+from mtaq.broker.address import parse_addresses
+from mtaq.model.errors import BrokerError
+from tests.support import rabbitmq_server
 from tests.support.instance import Relay, Sink, wait_until
 from tests.support.load import Load, wait_for_arrivals
+from tests.support.queues import MAX_WAIT_S, queue_message, unique_queue
 from tests.support.rabbitmq import RabbitNode
 from tests.support.rabbitmq_cluster import RabbitCluster, running_cluster
 
@@ -132,3 +137,26 @@ async def test_no_accepted_mail_is_lost_when_cluster_nodes_are_killed(tmp_path: 
                 for first, second in itertools.pairwise(times)
             ), f"{recipient} arrived at {times}, and no connection was lost between"
         assert not any(relay.events("bug") for relay in scenario.relays)
+
+
+@pytest.mark.long
+async def test_publishing_recovers_if_queue_is_first_used_just_after_its_leader_died() -> None:
+    """On RabbitMQ 3.10, which Debian 12 provides, the channel keeps trying the dead leader."""
+    with running_cluster(3, server=rabbitmq_server.own()) as cluster:
+        broker = open_broker(BrokerOptions(addresses=parse_addresses(cluster.nodes[0].address)))
+        await broker.start()
+        try:
+            queues = [await unique_queue(broker) for _ in range(6)]  # every node leads two
+            await asyncio.sleep(2)  # lets the followers join
+            cluster.nodes[1].kill_9()
+
+            async def publish(queue: str) -> None:
+                while True:
+                    with suppress(BrokerError):
+                        return await broker.publish(queue, queue_message(), timeout_s=5)
+                    await asyncio.sleep(0.2)
+
+            await asyncio.wait_for(asyncio.gather(*map(publish, queues)), MAX_WAIT_S)
+            assert all(depth.ready for depth in (await broker.depths(queues)).values())
+        finally:
+            await broker.close()

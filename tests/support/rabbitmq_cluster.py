@@ -57,14 +57,14 @@ def _start(nodes: Sequence[RabbitNode]) -> None:
 
 
 @contextlib.contextmanager
-def running_cluster(size: int = 3, settings: str = "") -> Iterator[RabbitCluster]:
+def running_cluster(size: int = 3, settings: str = "", server: servers.Server | None = None) -> Iterator[RabbitCluster]:
     """Yield a cluster of *size* nodes, and stop it afterwards. *settings* are extra lines for rabbitmq.conf."""
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=TEMPORARY, ignore_cleanup_errors=True)))
         names = [f"rabbit{number}@localhost" for number in range(1, size + 1)]
         if size > 1:
             settings += _discovery(names)
-        server = best_server()
+        server = server or best_server()
         assert server is not None, "no RabbitMQ is installed"
         settings += "queue_leader_locator = balanced\n"
         if server.is_at_least(4, 3):

@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from typing import Literal
 
@@ -22,7 +23,9 @@ from mtaq.broker.rabbitmq.frames import (
     read_confirm,
     read_properties,
 )
-from mtaq.broker.rabbitmq.wire import Wire
+from mtaq.broker.rabbitmq.link import translate_errors
+from mtaq.broker.rabbitmq.wire import ChannelWire, Wire
+from mtaq.model.errors import BrokerUnavailable
 from mtaq.net.alarm import DeadlineTimer
 
 #: The result of a publish: acked, nacked, or returned as unroutable.
@@ -50,6 +53,8 @@ class ConfirmChannel:
         self._timer = DeadlineTimer(self._expire_overdue)
         self._is_reading_return = False
         self._return_bytes_left = 0
+        self._is_draining = False
+        self._close_task: asyncio.Task[None] | None = None
         wire.set_handler(channel.number, self._handle_frame)
         channel.closing.add_done_callback(self._on_closed)
 
@@ -80,6 +85,12 @@ class ConfirmChannel:
         channel = self._channel
         self._wire.write(*publish_frames(channel.number, method, header, body, chunk_bytes=channel.max_content_size))
         return publish.confirm
+
+    def drain(self) -> None:
+        """Close the channel once all of its publishes are confirmed. It must not be used afterwards."""
+        self._is_draining = True
+        if not self._unconfirmed and self._close_task is None:
+            self._close_task = self._loop.create_task(_close_quietly(self._wire))
 
     def _handle_frame(self, frame_type: int, payload: bytes) -> bool:
         if frame_type != METHOD:
@@ -123,6 +134,8 @@ class ConfirmChannel:
                 if self._tags_by_message_id.get(publish.message_id) == confirmed_tag:
                     del self._tags_by_message_id[publish.message_id]
                 _resolve(publish, confirm)
+        if self._is_draining:
+            self.drain()
 
     def _expire_overdue(self, now: float) -> None:
         for publish in self._unconfirmed.values():
@@ -140,6 +153,11 @@ class ConfirmChannel:
         for publish in unconfirmed_publishes.values():
             if not publish.confirm.done():
                 publish.confirm.set_exception(error)
+
+
+async def _close_quietly(wire: ChannelWire) -> None:
+    with contextlib.suppress(BrokerUnavailable), translate_errors("closing a channel"):
+        await wire.close()
 
 
 def _resolve(publish: _PendingPublish, confirm: Confirm) -> None:

@@ -40,6 +40,9 @@ _LARGE_BODY_THRESHOLD_BYTES: Final = 1024 * 1024
 #: Kept small because each large body stays in memory until it is confirmed.
 _MAX_LARGE_IN_FLIGHT: Final = 4
 
+#: A channel that gets a nack is replaced if it is at least this old.
+_MIN_CHANNEL_AGE_S: Final = 1.0
+
 #: Larger bodies are compressed in a thread, to avoid blocking the event loop.
 _MAX_INLINE_COMPRESS_BYTES: Final = 256 * 1024
 
@@ -234,6 +237,7 @@ class _WindowedChannel:
         self._window = window
         self._open_lock = asyncio.Lock()
         self._channel: ConfirmChannel | None = None
+        self._opened_at = 0.0
         self._in_flight = 0
         self._waiters: deque[asyncio.Future[None]] = deque()
 
@@ -255,9 +259,22 @@ class _WindowedChannel:
             channel = self._channel
             if channel is None or channel.is_closed:
                 channel = await _await_until(deadline, self._open())
-            return await channel.publish(method, header, body, message_id, deadline)
+            confirm = await channel.publish(method, header, body, message_id, deadline)
+            if confirm == "refused":
+                self._replace(channel)
+            return confirm
         finally:
             self._release_slot()
+
+    def _replace(self, channel: ConfirmChannel) -> None:
+        """Stop using a channel after a nack.
+
+        If a channel first publishes to a quorum queue whose leader has just died, RabbitMQ 3.10 keeps trying that node,
+        and nacks every message until it is back.
+        """
+        if channel is self._channel and time.monotonic() - self._opened_at >= _MIN_CHANNEL_AGE_S:
+            self._channel = None
+            channel.drain()
 
     async def _wait_for_slot(self, deadline: float) -> None:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -281,6 +298,7 @@ class _WindowedChannel:
         async with self._open_lock:
             if self._channel is None or self._channel.is_closed:
                 self._channel = ConfirmChannel(*await self._link.channel_with_wire(confirms=True))
+                self._opened_at = time.monotonic()
             return self._channel
 
 

@@ -26,6 +26,7 @@ from mtaq.model.errors import BrokerUnavailable, TopologyMismatch, UnconfirmedPu
 from mtaq.model.queue_message import QueueSpec
 from tests.support.queues import MAX_WAIT_S, Inbox, publish_all, queue_message, unique_name, unique_queue
 from tests.support.rabbitmq import RabbitNode
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.rabbitmq
 
@@ -353,6 +354,22 @@ async def test_publish_nacked_by_full_queue_raises_unconfirmed_publish(connect: 
     await publish_all(broker, queue, ["c"])
     await inbox.wait(2)
     assert inbox.bodies == [b"a", b"c"]
+
+
+async def test_channel_is_replaced_after_nack_without_failing_its_other_publishes(
+    connect: Connect, channel: Channel
+) -> None:
+    broker, full_queue = await connect(), unique_name()
+    queue = await unique_queue(broker)
+    await channel.queue_declare(full_queue, arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
+    await publish_all(broker, full_queue, ["a"])
+    old_channel = broker._publisher._channels[0]._channel
+    await asyncio.sleep(1.1)  # a new channel is not replaced
+    publishes = [broker.publish(name, queue_message(), timeout_s=MAX_WAIT_S) for name in [full_queue, *[queue] * 20]]
+    nack, *others = await asyncio.gather(*publishes, return_exceptions=True)
+    assert (type(nack), others) == (UnconfirmedPublish, [None] * 20)
+    await until(lambda: old_channel._channel.is_closed)
+    await publish_all(broker, queue, ["b"])
 
 
 async def test_connect_skips_unreachable_nodes(connect: Connect, rabbitmq: RabbitNode, closed_port: int) -> None:
