@@ -20,6 +20,7 @@ from mtaq.model.queue_message import BrokerState
 from mtaq.model.times import format_time
 from tests.support.delivery import NAMES, START, DeliveryHarness, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.compiled
 
@@ -186,6 +187,12 @@ async def test_broker_redelivery_of_message_being_sent_waits_and_is_not_sent_aga
 
 
 async def test_message_given_to_two_workers_is_sent_only_once(tmp_path: Path):
+    is_waiting = asyncio.Event()
+
+    async def wait_for_first_worker(seconds):
+        is_waiting.set()
+        await first.outcome()
+
     async with AsyncExitStack() as stack:
         mx = await stack.enter_async_context(FakeMx())
         harnesses = []
@@ -194,7 +201,9 @@ async def test_message_given_to_two_workers_is_sent_only_once(tmp_path: Path):
             await journal.start()
             stack.push_async_callback(journal.close)
             stack.callback(claims.close)
-            harness = DeliveryHarness(options=options(delivery_port=mx.port), journal=journal, claims=claims)
+            harness = DeliveryHarness(
+                options=options(delivery_port=mx.port), journal=journal, claims=claims, sleep=wait_for_first_worker
+            )
             harness.resolver.add("example.com", (10, "mx.example.com", mx.ip))
             harnesses.append(await stack.enter_async_context(harness))
         mx.gate.clear()
@@ -202,8 +211,7 @@ async def test_message_given_to_two_workers_is_sent_only_once(tmp_path: Path):
         first = one.queues.dispatch(outbox_json(), publish_id="m1")
         await mx.wait_for(lambda: mx.dialogs and mx.dialogs[0][-1:] == ["DATA"])
         second = other.queues.dispatch(outbox_json(), publish_id="m1", redelivered=True)
-        while len(other.slept) < 3:
-            await asyncio.sleep(0.001)
+        await asyncio.wait_for(is_waiting.wait(), MAX_WAIT_S)
         mx.gate.set()
         assert [await first.outcome(), await second.outcome()] == ["ack", "ack"]
         assert (len(mx.dialogs), len(mx.mail)) == (1, 1)
