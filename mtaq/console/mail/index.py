@@ -7,6 +7,7 @@ first. ``indexing`` turns events into rows.
 from __future__ import annotations
 
 import sqlite3
+import threading
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,9 @@ SCHEMA_VERSION = 10
 
 #: Evict at least this much at once, so that eviction is rare.
 _MIN_EVICTION_FRACTION = 0.05
+
+#: Without it, a thread could take an index that another is still creating for an outdated one, and delete it.
+_OPEN_LOCK = threading.Lock()
 
 #: A row from ``query`` or ``query_bulk``.
 IndexRow = sqlite3.Row | dict[str, Any]
@@ -41,16 +45,17 @@ class MailIndex:
             sqlite3.Error: The file cannot be opened.
         """
         self._path = path
-        self._db = self._open()
-        if self._db.execute("PRAGMA user_version").fetchone()[0] != SCHEMA_VERSION:
-            self._db.close()
-            for suffix in ("", "-wal", "-shm"):
-                path.with_name(path.name + suffix).unlink(missing_ok=True)
+        with _OPEN_LOCK:
             self._db = self._open()
-            self._db.executescript(
-                f"PRAGMA auto_vacuum = INCREMENTAL; VACUUM; {SCHEMA} {site_hours.SCHEMA} {report_counts.SCHEMA}"
-                f" PRAGMA user_version = {SCHEMA_VERSION}"
-            )
+            if self._db.execute("PRAGMA user_version").fetchone()[0] != SCHEMA_VERSION:
+                self._db.close()
+                for suffix in ("", "-wal", "-shm"):
+                    path.with_name(path.name + suffix).unlink(missing_ok=True)
+                self._db = self._open()
+                self._db.executescript(
+                    f"PRAGMA auto_vacuum = INCREMENTAL; VACUUM; {SCHEMA} {site_hours.SCHEMA} {report_counts.SCHEMA}"
+                    f" PRAGMA user_version = {SCHEMA_VERSION}"
+                )
         self._indexer = Indexer(self._db, outbox)
 
     def _open(self) -> sqlite3.Connection:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -431,3 +432,13 @@ def test_late_bounce_overrides_delivered_status_in_any_event_order(index, order,
     [row] = find(index, f"id:{ID}").rows
     assert (row.status, row.feedback, row.reply_code) == ("failed", ["bounce"], 550)
     assert [trace.outcome for trace in build_traces(events) if trace.message_id == ID] == ["failed"]
+
+
+def test_threads_that_open_a_new_index_at_once_share_one_file(tmp_path: Path) -> None:
+    for attempt in range(10):
+        with ThreadPoolExecutor(4) as pool:
+            indexes = list(pool.map(MailIndex, [tmp_path / f"{attempt}.db"] * 4))
+        indexes[0].add([ACCEPTED])
+        assert [len(index.query("SELECT * FROM messages")) for index in indexes] == [2] * 4
+        for index in indexes:
+            index.close()
