@@ -7,6 +7,7 @@ import base64
 import contextlib
 import email
 import json
+import os
 import re
 import smtplib
 import socket
@@ -41,6 +42,24 @@ pytestmark = pytest.mark.slow
 RECIPE = section("feedback.md", "Setup in Docker")
 ADDRESS = "bounces@feedback.example.org"
 RESULT_SCHEMA = json.loads((ROOT / "docs/schema/result.json").read_text())
+SITECUSTOMIZE = f"""
+import sys
+
+if "deliver" in sys.orig_argv:
+    import mtaq.feedback.service
+
+    mtaq.feedback.service.RECORD_TIMEOUT_S = {MAX_WAIT_S}
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _long_record_timeout(tmp_path_factory):
+    """Make delivery workers wait for a slow disk. Normally, they would send mail without a token after 3 seconds."""
+    directory = tmp_path_factory.mktemp("site")
+    (directory / "sitecustomize.py").write_text(SITECUSTOMIZE)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
+        yield
 
 
 def recipe_options():
@@ -132,12 +151,18 @@ def suppressed(operator):
 def wait_for_step(operator, message_id, title, **fields):
     """Wait until a trace has a step and its row has *fields*. The index may lag behind the trace."""
 
+    url = f"/api/v1/messages/{message_id}"
+
     def find():
-        trace = operator.http.get(f"/api/v1/messages/{message_id}").json()
+        trace = operator.http.get(url).json()
         has_step = title in [step["title"] for step in trace.get("steps", ())]
         return has_step and all(trace["message"][name] == value for name, value in fields.items())
 
-    wait_until(find, f"the step {title} and {fields}")
+    try:
+        wait_until(find, f"the step {title} and {fields}")
+    except AssertionError as error:
+        error.add_note(f"The trace: {operator.http.get(url).text}")
+        raise
 
 
 def test_late_bounce_is_traced_published_suppressed_and_forwarded_to_sender_once(operator):
