@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from mtaq.client.sync import connect as connect_queues
+from mtaq.deliver.delays.schedule import TOLERANCE
 from mtaq.model.times import format_time
 from mtaq.receive.properties import HEADER_SPECS
 from tests.support.cli import run_cli
@@ -62,7 +63,8 @@ CASES: dict[str, tuple[Mapping[str, str], Check]] = {
     "ip": ({}, lambda seen: seen.notes["ip"]["remote-ip"] == "127.0.0.5"),
     "pool": ({}, lambda seen: seen.notes["pool"]["remote-ip"] == "127.0.0.6"),
     "tag": ({}, lambda seen: seen.results["tag"][0]["tags"] == ["spring"]),
-    "delayed": ({}, lambda seen: _parse_time(seen.notes["delayed"]["time"]) >= _parse_time(seen.delayed_until)),
+    "delayed": ({}, lambda seen: (
+        _parse_time(seen.notes["delayed"]["time"]) >= _parse_time(seen.delayed_until) - TOLERANCE)),
     "maxdelivertime": ({}, lambda seen: "could not be delivered by" in seen.last("maxdelivertime")["description"]),
     "maxattempts": ({}, lambda seen: seen.last("maxattempts")["description"].startswith("giving up after 1 attempt")),
     "retries": ({"maxattempts": "2"}, lambda seen: seen.last("retries")["attempt"] == 2),
@@ -163,8 +165,8 @@ def observed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Observations]
 
 
 def _send_all(port: int, smarthost: str) -> None:
-    values = VALUES | {"delayed": format_time(datetime.now(UTC) + timedelta(seconds=4))}
     for name, (companions, _) in CASES.items():
+        values = VALUES | {"delayed": format_time(datetime.now(UTC) + timedelta(seconds=4))}
         for _ in range(2 if name == "idempotency-key" else 1):
             fields = {name: values[name], **companions}
             header = "".join(
