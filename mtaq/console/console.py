@@ -179,7 +179,7 @@ class Console:
         self._tasks = BackgroundTasks(events)
 
     async def start(self) -> None:
-        """Start collecting statistics from the relay.
+        """Start collecting statistics, and connect to the broker so that early requests do not report it as down.
 
         Raises:
             OSError: Another console is already running for this instance.
@@ -199,6 +199,7 @@ class Console:
         self._tasks.start(self._backfill.run())  # a restart would count the replies again
         if self.settings_now.state.cluster_exchange is not None:
             self._tasks.start(self._cluster_stats.run())
+        await self._state.queues.wait_for_first_attempt()
 
     def _on_frame(self, frame: dict[str, Any]) -> None:
         self._state.traffic.add_frame(frame)

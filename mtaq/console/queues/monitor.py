@@ -17,6 +17,8 @@ from mtaq.model.queue_message import BrokerState, QueueDepth
 
 POLL_INTERVAL_S = 5
 RECONNECT_DELAY_S = 2.0
+#: How long an unresponsive broker may delay the console's startup.
+STARTUP_TIMEOUT_S = 5.0
 _HISTORY_MINUTES = 60
 
 
@@ -38,6 +40,7 @@ class QueueMonitor:
         self.unavailable_since: float | None = None
         self.last_error = ""
         self._settings = settings
+        self._connection_attempted = asyncio.Event()
         self.names = [spec.name for spec in required_queues(settings)]
         self._samples: deque[tuple[float, dict[str, int]]] = deque(maxlen=_HISTORY_MINUTES * 60 // POLL_INTERVAL_S)
 
@@ -52,6 +55,12 @@ class QueueMonitor:
         finally:
             with contextlib.suppress(BrokerError):
                 await self.broker.close()
+
+    async def wait_for_first_attempt(self) -> None:
+        """Wait until ``run`` has connected or failed to connect, for at most ``STARTUP_TIMEOUT_S``."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(STARTUP_TIMEOUT_S):
+                await self._connection_attempted.wait()
 
     async def _poll(self) -> None:
         try:
@@ -71,7 +80,9 @@ class QueueMonitor:
                 return
             except BrokerError as error:
                 self._mark_unavailable(str(error))
-                await asyncio.sleep(RECONNECT_DELAY_S)
+            finally:
+                self._connection_attempted.set()
+            await asyncio.sleep(RECONNECT_DELAY_S)
 
     def _mark_unavailable(self, reason: str) -> None:
         self.unavailable_since = self.unavailable_since or time.time()
