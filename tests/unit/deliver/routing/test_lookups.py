@@ -77,12 +77,15 @@ async def test_slow_domain_does_not_block_others_and_recovers() -> None:
     assert found == ["found"] * 100
 
 
-async def test_cancelling_caller_cancels_its_dns_lookup() -> None:
+async def test_cancelling_caller_cancels_its_dns_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lookups, "SLOW_LOOKUP_S", 3600)  # a slow lookup is restarted
     ended: list[str] = []
+    is_waiting = asyncio.Event()
 
     async def look() -> str:
         try:
             await asyncio.sleep(0)
+            is_waiting.set()
             await asyncio.Event().wait()
         finally:
             await asyncio.sleep(0)
@@ -90,7 +93,7 @@ async def test_cancelling_caller_cancels_its_dns_lookup() -> None:
         return "never"
 
     task = asyncio.create_task(SlowLookupLimiter(prefetch=40, rng=random.Random(1)).run("a.test", look))
-    await asyncio.sleep(0.01)
+    await is_waiting.wait()
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
