@@ -356,8 +356,7 @@ class AttemptRunner:
                 if tls_requirement.is_reportable and result.peer is not None:
                     self._tls.report_sessions(domain, result.peer.sessions)
                 if result.result == "accepted":
-                    if route.name in self._accounts.rejection_streaks:
-                        self._accounts.rejection_streaks[route.name].record_success(message.envelope.lower())
+                    self._accounts.blocked_senders.pop(route.name, None)
                     return result
                 if proxy is not None and is_proxy_failure(result):
                     self._start_proxy_backoff(proxy, source, result)

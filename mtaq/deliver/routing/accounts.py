@@ -3,7 +3,8 @@
 Providers lock an account after repeated failed logins. A process therefore tries unproven credentials on one connection
 at a time, and remembers a rejection per host until the next probe is due. If no host accepts the login, an automatic
 ``Pause`` holds the route's mail in all processes. The login is tried again when the pause expires; changing the route
-or restarting lifts the pause early. An exhausted quota, and the rejections that ``rejections`` detects, pause it too.
+or restarting lifts the pause early. An exhausted quota and a recognised account error pause it too. Any other
+rejection affects only the message that got it, however often it is repeated.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ from functools import partial
 from mtaq.config.providers import load_smarthost_providers
 from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
-from mtaq.deliver.category import is_account_blocked, is_account_problem, strip_addresses
+from mtaq.deliver.category import blames_sender, is_account_blocked, is_account_problem, strip_addresses
 from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.routing.oauth2 import TokenError, TokenSource
-from mtaq.deliver.routing.rejections import RejectionStreaks
 from mtaq.deliver.routing.router import Route, Router, Target, build_smarthost_route
+from mtaq.deliver.senders import is_trusted
 from mtaq.limits.lru import lru_put
 from mtaq.model.message import OutboxMessage
 from mtaq.net.counters import uptime_s
@@ -73,7 +74,7 @@ class SmarthostAccounts:
     """The state of the smarthost accounts in one process.
 
     Attributes:
-        rejection_streaks: By route name, for the routes that have had a permanent rejection.
+        blocked_senders: By route name, the last sender that got an account error since the route accepted a message.
     """
 
     def __init__(
@@ -87,7 +88,7 @@ class SmarthostAccounts:
         self._token_sources: dict[OAuth2Login, TokenSource] = {}
         self._routes: dict[str, RouteRule] = {}
         self._paused_routes: set[str] = set()
-        self.rejection_streaks: dict[str, RejectionStreaks] = {}
+        self.blocked_senders: dict[str, str] = {}
         rules.on_change(lambda rule_types: self.refresh())
         self.refresh()
 
@@ -191,27 +192,26 @@ class SmarthostAccounts:
             if not find_flood_pattern(self._rules, path, code=code, status=status, text=text):  # it takes precedence
                 self._pause_route(route, "the sending quota is exhausted", result)
             return transient_result
-        elif route.name and result.final and self._track_rejection(route, path, message, transaction, result):
-            return transient_result
+        elif route.name and result.final and is_account_blocked(result):
+            self._handle_account_error(route, path, message, str(transaction.reverse_path or ""), result)
         return transient_result if result.final and is_account_problem(result) else result
 
-    def _track_rejection(
-        self, route: Route, path: DeliveryPath, message: OutboxMessage, transaction: Transaction, result: AttemptResult
-    ) -> bool:
-        """Record a permanent rejection, pause the route if that is due, and return whether to hold the message."""
+    def _handle_account_error(
+        self, route: Route, path: DeliveryPath, message: OutboxMessage, sent_as: str, result: AttemptResult
+    ) -> None:
+        """Pause the sender, since other senders may still work, or the route if another sender has just failed too."""
         pattern = find_response_pattern(
             self._rules, path, code=result.code, status=result.status, text=result.description, state=result.state,
             tags=message.tags,
         )  # fmt: skip
-        if not result.has_remote_reply or (pattern is not None and pattern.action is not None):
-            return False
-        sender = message.envelope.lower()
-        streaks = self.rejection_streaks.setdefault(route.name, RejectionStreaks())
-        reaction = streaks.record_rejection(result, transaction, sender, is_paused=self.is_paused(route.name, sender))
-        if reaction in ("pause-sender", "pause-route"):
-            cause = "the account was rejected" if is_account_blocked(result) else "many recipients got the same reply"
-            self._pause_route(route, cause, result, sender if reaction == "pause-sender" else None)
-        return reaction != "none"
+        if pattern is not None and pattern.action is not None:
+            return
+        sender, affects_all_senders = message.envelope.lower(), False
+        # An outsider can choose any number of senders that the account may not use.
+        if is_trusted(message.properties) and not blames_sender(result, sent_as):
+            affects_all_senders = self.blocked_senders.get(route.name, sender) != sender
+            self.blocked_senders[route.name] = sender
+        self._pause_route(route, "the account was rejected", result, None if affects_all_senders else sender)
 
     def _pause_route(self, route: Route, cause: str, result: AttemptResult, sender: str | None = None) -> None:
         rule = self._routes.get(route.name)
@@ -271,7 +271,7 @@ class SmarthostAccounts:
         changed_routes = {name for name in {*routes, *self._routes} if routes.get(name) != self._routes.get(name)}
         self._routes = routes
         for name in changed_routes:
-            self.rejection_streaks.pop(name, None)
+            self.blocked_senders.pop(name, None)
         for name in sorted(changed_routes & routes.keys() - {DEFAULT_ROUTE}):  # the configuration has its own warning
             if routes[name].allow_plaintext_auth:
                 self._events.write(DELIVERY_PLAINTEXT_AUTH, route=name)

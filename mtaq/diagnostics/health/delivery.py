@@ -6,6 +6,7 @@ stage that failed. The checks do not depend on mail volume.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import get_args
 
@@ -27,6 +28,7 @@ MAX_SITES = 5
 #: How long a series of permanent rejections is reported.
 REJECTION_TTL_S = 3600.0
 
+_RECIPIENT_NUMBER = re.compile(r"(?<=\.\w{26})\.\d+$")
 _STAGE_ORDER = {state: position for position, state in enumerate(get_args(State))}
 _CAUSES = {
     "dns": "dns", "bind": "bind", "connect": "connect", "handshake": "tls", "starttls": "tls", "intro": "greeting",
@@ -180,17 +182,41 @@ def _describe_cause(
 
 
 def check_rejections(observation: Observation) -> Iterator[Problem]:
-    """Report a problem if the latest messages were all rejected for reasons other than an invalid recipient."""
-    rejected_attempts = []
-    for attempt in reversed(observation.mail.attempts):
-        if attempt.outcome == "delivered" or observation.now - attempt.at > REJECTION_TTL_S:
+    """Report a series of rejections that may concern our account or IP, for the whole relay or else for each site."""
+    attempts = [attempt for attempt in observation.mail.attempts if observation.now - attempt.at <= REJECTION_TTL_S]
+    if rejections := _find_rejection_series(attempts, observation.now):
+        yield Problem(
+            rule="failed", severity=WARNING, title="Messages are failing, and none has been delivered since",
+            text=f"Last error: “{rejections[0].reply}”.", since=rejections[-1].at,
+            fix="Read the errors with `mtaq tail event:failed`; `mtaq pause add --all` holds mail while you fix them.",
+        )  # fmt: skip
+        return
+    attempts_by_site: dict[str, list[Attempt]] = {}
+    for attempt in attempts:
+        attempts_by_site.setdefault(attempt.site, []).append(attempt)
+    series = filter(None, (_find_rejection_series(group, observation.now) for group in attempts_by_site.values()))
+    for rejections in sorted(series, key=len, reverse=True)[:MAX_SITES]:
+        site = rejections[0].site
+        yield Problem(
+            rule=f"failed {site}", severity=WARNING, site=site, since=rejections[-1].at,
+            title=f"{site.partition(',')[0].removeprefix('@')} has rejected the last {len(rejections)} messages",
+            text=f"Last error: “{rejections[0].reply}”.",
+            fix="Read the errors with `mtaq tail event:failed`. If they concern your account, pause the route or site.",
+        )  # fmt: skip
+
+
+def _find_rejection_series(attempts: Sequence[Attempt], now: float) -> list[Attempt]:
+    """Return the rejections since the last delivery, newest first and one per submission, if there are enough.
+
+    Invalid recipients do not count, and neither do the bounces that the rejections cause.
+    """
+    rejections: dict[str, Attempt] = {}
+    for attempt in reversed(attempts):
+        if attempt.outcome == "delivered" and not attempt.is_bounce:
             break
         is_policy_rejection = attempt.scope != "recipient" or attempt.enhanced_code.startswith("5.7.")
         if attempt.outcome == "failed" and attempt.state in _CAUSES and attempt.state != "dns" and is_policy_rejection:
-            rejected_attempts.append(attempt)
-    if len(rejected_attempts) >= MIN_MESSAGES and observation.now - rejected_attempts[-1].at >= MIN_SILENCE_S:
-        yield Problem(
-            rule="failed", severity=WARNING, title="Messages are failing, and none has been delivered since",
-            text=f"Last error: “{rejected_attempts[0].reply}”.", since=rejected_attempts[-1].at,
-            fix="Read the errors with `mtaq tail event:failed`; `mtaq pause add --all` holds mail while you fix them.",
-        )  # fmt: skip
+            submission = _RECIPIENT_NUMBER.sub("", attempt.message_id) or attempt.recipient
+            rejections.setdefault(submission, attempt)
+    series = list(rejections.values())
+    return series if len(series) >= MIN_MESSAGES and now - series[-1].at >= MIN_SILENCE_S else []

@@ -38,6 +38,7 @@ class Attempt(NamedTuple):
         site: Empty if the attempt ended before routing.
         scope: The ``concerns`` log field.
         next_at: When a deferred message is retried.
+        is_bounce: Whether the envelope sender is empty.
     """
 
     at: float
@@ -51,6 +52,7 @@ class Attempt(NamedTuple):
     enhanced_code: str
     reply: str
     next_at: float
+    is_bounce: bool = False
 
     @property
     def domain(self) -> str:
@@ -165,6 +167,7 @@ def _parse_event(record: Record) -> Attempt | Arrival | None:
         enhanced_code=record.get("enhanced_code", ""),
         reply=" ".join(reply[:_MAX_REPLY_CHARS].split()),
         next_at=_to_unix_time(record["next_attempt_at"]) if "next_attempt_at" in record else at,
+        is_bounce=record.get("reverse_path") == "",
     )
 
 

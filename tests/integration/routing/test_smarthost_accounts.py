@@ -7,13 +7,13 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from mtaq.deliver.routing.rejections import MAX_STREAK
 from mtaq.state.replies import ReplyPattern
 from mtaq.state.rules.response import ResponsePattern
 from mtaq.state.rules.route import RouteRule
 from tests.support.delivery import START, DeliveryHarness, options, outbox_json, set_rules
 from tests.support.fake_mx import OK, FakeMx, Script
 
+MANY = 25
 UNKNOWN_REPLY = "554 5.7.9000 Subscription lapsed for <{recipient}>, reference Xq{number}b"
 ACCOUNT_REPLIES = [
     "554 Access denied: User `arn:aws:iam::1:user/smtp' is not authorized to perform `ses:SendRawEmail' on resource",
@@ -34,13 +34,17 @@ class Smarthost:
     def answer(self, reply: str | None) -> None:
         self.mx.scripts[0].replies["content"] = OK["content"] if reply is None else f"{reply}\r\n".encode()
 
-    async def send(self, reply: str | None, sender: str = "ada@example.org", recipient: str | None = None) -> str:
+    async def send(
+        self, reply: str | None, sender: str = "ada@example.org", recipient: str | None = None, **properties
+    ) -> str:
         """Send a new message, and return ``success``, ``failure``, ``retry`` or, if it was not attempted, ``held``."""
         self.count += 1
         recipient = recipient or f"r{self.count}@example.com"
         self.answer(reply and reply.format(recipient=recipient, number=self.count))
         self.harness.queues.stored.clear()
-        await self.harness.deliver(outbox_json(recipient, envelope=sender, mime=f"Subject: {self.count}\r\n\r\nhi\r\n"))
+        await self.harness.deliver(
+            outbox_json(recipient, envelope=sender, mime=f"Subject: {self.count}\r\n\r\nhi\r\n") | properties
+        )
         return next((queue for queue in ("success", "failure", "retry") if self.harness.queues.stored[queue]), "held")
 
     @property
@@ -87,30 +91,31 @@ async def test_rejected_multi_recipient_message_is_submitted_to_smarthost_only_o
         assert sum(dialog.count("DATA") for dialog in host.mx.dialogs) == 1
 
 
-async def test_repeated_unrecognized_smarthost_rejection_pauses_route_instead_of_bouncing():
+@pytest.mark.parametrize("reply", [UNKNOWN_REPLY, "554 5.7.1 Rejected as spam", "550 Account is disabled"])
+@pytest.mark.parametrize("sender_count", [1, MANY])
+async def test_unrecognized_rejections_fail_only_the_mail_that_got_them(reply: str, sender_count: int):
+    async with FakeMx() as backup, smarthost(smarthost_fallback="backup") as host:
+        fallback = RouteRule(name="backup", hosts=(f"127.0.0.1:{backup.port}",), created_at=START)
+        set_rules(host.harness.control, "routes", fallback)
+        assert {await host.send(reply, f"s{n % sender_count}@example.org") for n in range(MANY)} == {"failure"}
+        assert await host.send(None, "s0@example.org") == "success"
+        assert (host.pause_count, backup.mail) == (0, [])
+
+
+async def test_account_errors_do_not_pause_route_that_accepted_mail_in_between():
     async with smarthost() as host:
-        outcomes = [await host.send(UNKNOWN_REPLY, f"bounce-{n}@example.org") for n in range(MAX_STREAK + 2)]
-        assert outcomes == ["failure"] * (MAX_STREAK - 1) + ["retry", "held", "held"]
-        [event] = host.harness.lines.of("delivery.route_paused")
-        assert "Subscription lapsed" in event["reason"]
-
-        host.harness.clock.forward(601)
-        outcomes = [await host.send(UNKNOWN_REPLY, f"again-{n}@example.org") for n in range(MAX_STREAK + 1)]
-        assert outcomes == ["retry"] * MAX_STREAK + ["held"]
-
-        host.harness.clock.forward(601)
-        assert [await host.send(None), await host.send(UNKNOWN_REPLY)] == ["success", "failure"]
+        for sender in ("ada@example.org", "bob@example.org"):
+            assert await host.send(ACCOUNT_REPLIES[3], sender) == "retry"
+            assert await host.send(None, "cat@example.org") == "success"
 
 
-@pytest.mark.parametrize("reply", [UNKNOWN_REPLY, "554 5.7.1 Account suspended", "550 Account is disabled"])
-async def test_repeated_smarthost_rejections_of_one_sender_pause_only_that_sender(reply: str):
+async def test_account_errors_for_untrusted_mail_pause_only_its_senders():
     async with smarthost() as host:
-        outcomes = [await host.send(reply) for _ in range(MAX_STREAK + 1)]
-        assert outcomes[-2:] == ["retry", "held"]
-        assert await host.send(None, "bob@example.org") == "success"
-        host.harness.clock.forward(601)
-        assert await host.send(reply) == "retry"
-        assert await host.send(reply, "bob@example.org") == "failure"
+        for number in range(3):
+            assert (
+                await host.send(ACCOUNT_REPLIES[0], f"s{number}@example.net", connection={"trusted": False}) == "retry"
+            )
+        assert await host.send(None) == "success"
 
 
 @pytest.mark.parametrize(
@@ -138,23 +143,15 @@ async def test_recipient_address_echoed_in_reply_cannot_trigger_route_pause(reci
 )
 async def test_repeated_recipient_or_message_rejections_bounce_without_pausing_route(reply: str, recipient: str | None):
     async with smarthost() as host:
-        assert {await host.send(reply, recipient=recipient) for _ in range(MAX_STREAK + 2)} == {"failure"}
+        assert {await host.send(reply, recipient=recipient) for _ in range(MANY)} == {"failure"}
         assert not host.pause_count
 
 
-async def test_accepted_message_resets_count_of_consecutive_smarthost_rejections():
+async def test_response_pattern_overrides_automatic_smarthost_pause():
     async with smarthost() as host:
-        for _ in range(2):
-            assert {await host.send(UNKNOWN_REPLY) for _ in range(MAX_STREAK - 1)} == {"failure"}
-            assert await host.send(None, "bob@example.org") == "success"
-
-
-@pytest.mark.parametrize("action", ["fail", "other-source"])
-async def test_response_pattern_overrides_automatic_smarthost_pause(action):
-    async with smarthost() as host:
-        pattern = ResponsePattern(position=1, reply=ReplyPattern(code="554"), action=action, created_at=START)
+        pattern = ResponsePattern(position=1, reply=ReplyPattern(code="554"), action="fail", created_at=START)
         set_rules(host.harness.control, "response_patterns", pattern)
-        assert {await host.send(UNKNOWN_REPLY) for _ in range(MAX_STREAK + 2)} == {"failure"}
+        assert {await host.send(ACCOUNT_REPLIES[0]) for _ in range(3)} == {"failure"}
         assert not host.pause_count
 
 
@@ -162,6 +159,6 @@ async def test_repeated_rejections_by_mx_host_never_pause_direct_delivery():
     rejecting = Script(replies={"content": b"554 5.7.1 no\r\n"})
     async with FakeMx(rejecting) as mx, DeliveryHarness(options=options(delivery_port=mx.port)) as harness:
         harness.resolver.add("example.com", (10, "mx.example.com", mx.ip))
-        for number in range(MAX_STREAK + 2):
+        for number in range(MANY):
             await harness.deliver(outbox_json(f"r{number}@example.com"))
-        assert len(harness.queues.stored["failure"]) == MAX_STREAK + 2
+        assert len(harness.queues.stored["failure"]) == MANY

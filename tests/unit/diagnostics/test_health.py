@@ -160,6 +160,26 @@ def test_repeated_rejections_warn_unless_recipients_are_unknown(
     assert harness.levels() == expected
 
 
+def test_site_that_rejects_every_message_is_reported_until_it_accepts_one(harness: Harness) -> None:
+    harness.record("delivery.failed", 60, 5, state="message", concerns="message")
+    harness.record("delivery.delivered", 50, domain="b.test")
+    assert harness.levels() == {"failed mx.a.test": "warning"}
+    harness.record("delivery.delivered", 40)
+    assert harness.levels() == {}
+
+
+def test_delivered_bounces_do_not_hide_the_rejections_that_caused_them(harness: Harness) -> None:
+    harness.record("delivery.failed", 60, 5, state="message", concerns="message")
+    harness.record("delivery.delivered", 50, 5, reverse_path="")
+    assert harness.levels() == {"failed": "warning"}
+
+
+def test_one_rejected_message_to_many_recipients_is_not_a_series(harness: Harness) -> None:
+    for number in range(1, 16):
+        harness.record("delivery.failed", 60, state="message", message_id=f"relay.{'0' * 26}.{number}")
+    assert harness.levels() == {}
+
+
 def test_inbox_backlog_over_one_minute_of_mail_warns(harness: Harness) -> None:
     harness.record("message.accepted", 300, 5, queue="inbox")
     harness.record("message.accepted", 10, 3, queue="inbox")
