@@ -74,6 +74,7 @@ def required_queues(settings: Settings) -> list[QueueSpec]:
         queues.rabbitmq_success,
         queues.rabbitmq_failure,
         queues.rabbitmq_retry,
+        queues.rabbitmq_feedback,
         queues.rabbitmq_tls_reports,
         queues.rabbitmq_dsn,
     ):

@@ -31,7 +31,8 @@ class DeliveryResult:
 
     Attributes:
         recipient: The envelope recipient.
-        state: ``delivered``, ``failed``, or ``deferred`` if the message will be retried.
+        state: ``delivered``, ``failed``, or ``deferred`` if the message will be retried. A complaint or an
+            unsubscribe repeats ``delivered``, so check *feedback* before counting.
         code: The SMTP reply code; 0 if there was no reply.
         text: The remote server's reply, or the local error.
         category: The failure category, such as ``bad-mailbox``; empty if delivered.

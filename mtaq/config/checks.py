@@ -295,7 +295,7 @@ def check_attempt_timeout(draft: DraftSettings, problems: ConfigProblems) -> Non
 _KEYS_ALLOWING_OUTBOX = ("rabbitmq-inbox", "rabbitmq-local", "rabbitmq-dsn", "rabbitmq-tls-reports")
 _KEYS_FORBIDDING_OUTBOX = (
     "rabbitmq-reports", "rabbitmq-refused", "rabbitmq-results", "rabbitmq-success", "rabbitmq-failure",
-    "rabbitmq-retry", "rabbitmq-dead",
+    "rabbitmq-retry", "rabbitmq-feedback", "rabbitmq-dead",
 )  # fmt: skip
 _QUEUE_KEYS = ("rabbitmq-outbox", *_KEYS_ALLOWING_OUTBOX, *_KEYS_FORBIDDING_OUTBOX)
 

@@ -75,6 +75,10 @@ class QueueOptions:
     rabbitmq_retry: str | None = option(
         optional(queue_name), "", example="retry",
         doc="Queue for the result of each deferred attempt; the message itself returns to the outbox.")
+    rabbitmq_feedback: str | None = option(
+        optional(queue_name), "", default_doc="the result queues", example="feedback",
+        doc="Queue for the results of verified late bounces, complaints and unsubscribes. If it is set, feedback "
+            "stays out of the other result queues and of `rabbitmq-local`.")
     rabbitmq_dsn: str | None = option(
         optional(queue_name), "", default_doc="the outbox, in the cases described", example="outbox",
         rfc="RFC 3464, RFC 5321 §6.1",

@@ -1,5 +1,6 @@
 """Store delivery results in PostgreSQL, one row per result in the ``mtaq_results`` table.
 
+The ``state`` is ``delivered``, ``deferred``, ``failed`` (also for a late bounce), ``complaint`` or ``unsubscribe``.
 Duplicates are ignored. If the database fails, the script exits and the results stay queued.
 """
 
@@ -29,7 +30,8 @@ def build_row(message: Message) -> list[object]:
     """Return the table row for a delivery result. A duplicate result is byte-for-byte identical."""
     result, identity = DeliveryResult.from_message(message), hashlib.sha256(message.consumed.body).digest()
     domain, properties = result.recipient.rpartition("@")[2].lower(), orjson.dumps(dict(result.properties)).decode()
-    result_columns = (result.recipient, domain, result.state, result.code, result.category, result.text, result.attempt)
+    state = result.feedback if result.feedback and result.state == "delivered" else result.state
+    result_columns = (result.recipient, domain, state, result.code, result.category, result.text, result.attempt)
     values = (
         result.time,
         *result_columns,

@@ -223,6 +223,8 @@ class FeedbackService:
         if feedback.type not in RESULT_TYPES:
             return []
         queues, result = self.settings.queues, build_result(mail, feedback, self.clock())
+        if queues.rabbitmq_feedback:  # even if the message names result queues, whose consumers expect only attempts
+            return [(queues.rabbitmq_feedback, result)]
         names = [mail.queues.get("results", queues.rabbitmq_results)]
         if feedback.type == "bounce":
             names.append(mail.queues.get("failure", queues.rabbitmq_failure))

@@ -121,6 +121,7 @@ _RESULT_HEAD = """
 
 The outbox message without its content, with the outcome of each delivery attempt in `results`.
 The message was delivered if and only if the last item's `state` is `message` and its `result` is `accepted`.
+An item with `feedback` is not another delivery, but [feedback](../guide/feedback.md#results) on an earlier one.
 Final results go to the results queue, and to either the success or the failure queue.
 After a temporary failure, the message returns to the outbox and is retried at `nextattempt.time`.
 A copy of that result, including the retry time, goes to the retry queue.

@@ -333,6 +333,19 @@ async def test_bounce_result_is_published_once_despite_broker_outage_and_concurr
     assert (sum(outcomes), (await broker.scan("results", lambda message: None)).seen) == (1, 1)
 
 
+async def test_feedback_queue_replaces_all_result_queues(broker_and_services):
+    broker, (service, _) = broker_and_services
+    queues = replace(service.settings.queues, rabbitmq_failure="failure", rabbitmq_feedback="feedback")
+    service.settings = replace(service.settings, queues=queues)
+    await broker.declare(required_queues(service.settings))
+    assert (await broker.scan("feedback", lambda message: None)).seen == 0
+    for token, mail in (("a", SENT), ("b", replace(SENT, queues={"results": "results"}))):
+        for type in ("bounce", "complaint", "unsubscribe"):
+            await service.handle(token, mail, Feedback(type, ""))
+    counts = [(await broker.scan(queue, lambda message: None)).seen for queue in ("feedback", "results", "failure")]
+    assert counts == [6, 0, 0]
+
+
 async def test_address_that_looks_like_a_wildcard_is_not_suppressed(broker_and_services):
     service = broker_and_services[1][0]
     assert not await service.suppress(replace(SENT, address="*@example.com"), Feedback("complaint", ""))

@@ -26,6 +26,7 @@ def is_purgeable(settings: Settings, name: str) -> bool:
         queues.rabbitmq_dead,
         queues.rabbitmq_refused,
         queues.rabbitmq_reports,
+        queues.rabbitmq_feedback,
         *results,
     )
 

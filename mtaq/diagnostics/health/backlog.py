@@ -50,6 +50,7 @@ def check_unread_queues(observation: Observation) -> Iterator[Problem]:
         queue_settings.rabbitmq_success,
         queue_settings.rabbitmq_failure,
         queue_settings.rabbitmq_retry,
+        queue_settings.rabbitmq_feedback,
     )
     for name, threshold in (
         dict.fromkeys(result_queues, MAX_UNREAD_RESULTS) | {queue_settings.rabbitmq_local: 1}

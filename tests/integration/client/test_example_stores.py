@@ -23,6 +23,8 @@ from obstore.store import S3Store
 
 from mtaq.examples.bars import draw
 from mtaq.examples.people import read_people
+from mtaq.feedback.records import RESULT_TYPES, Feedback, SentMail, build_result
+from mtaq.model.times import utc_now
 from tests.support import s3_server
 from tests.support.postgresql import PostgresServer
 from tests.support.queues import Inbox
@@ -192,6 +194,26 @@ async def test_results_to_postgresql_script_inserts_each_result_once(
             "Bob@Example.net", "example.net", "failed", 550, "bad-mailbox", "no\ufffdbody", 1,
             f"srv.{2 * MESSAGE_COUNT}", ["a"], {"order": {"n\ufffd": 1}},
         )  # fmt: skip
+
+
+@pytest.mark.parametrize("queues", ["embedded"], indirect=True)
+async def test_results_to_postgresql_script_does_not_store_feedback_as_a_delivery(
+    queues: ScriptQueues, postgresql: PostgresServer
+) -> None:
+    address = postgresql.create_database()
+    sent = SentMail(message_id="m.1", copy_id="c.1", recipient="ann@example.com", address="ann@example.com")
+    results = [build_result(sent, Feedback(type, ""), utc_now()) for type in RESULT_TYPES]
+    await queues.put("results", [orjson.loads(message.body) for message in results])
+
+    def read_states() -> list[str]:
+        with psycopg.connect(address) as database:
+            if database.execute("SELECT to_regclass('mtaq_results')").fetchone() == (None,):
+                return []
+            return [state for (state,) in database.execute("SELECT state FROM mtaq_results ORDER BY state")]
+
+    async with queues.script("results_to_postgresql", address, "--queue", queues.names["results"]):
+        await until(lambda: len(read_states()) == 3)
+    assert read_states() == ["complaint", "failed", "unsubscribe"]
 
 
 @pytest.mark.parametrize("queues", ["embedded"], indirect=True)

@@ -132,7 +132,7 @@ def test_inbound_or_outbound_connection_limit_cannot_exceed_total(side):
     assert loaded("smtp-connections=2000", f"smtp-connections-{side}=1001")
 
 
-@pytest.mark.parametrize("key", ["rabbitmq-results", "rabbitmq-reports", "rabbitmq-retry", "rabbitmq-dead"])
+@pytest.mark.parametrize("key", ["rabbitmq-results", "rabbitmq-reports", "rabbitmq-feedback", "rabbitmq-dead"])
 def test_result_queues_cannot_be_the_outbox(key):
     assert f"{key}: is the outbox" in load_errors(f"{key}=outbox")[0]
 
