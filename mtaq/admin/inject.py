@@ -17,7 +17,14 @@ from mtaq.deliver.attempt_result import HostFailure
 from mtaq.deliver.claimed import validate_result_queues
 from mtaq.deliver.intake import parse_envelope
 from mtaq.feedback.outgoing import check_list_name
-from mtaq.model.copies import RECEIVED_STEP, compute_checksum, find_parent_id, format_amqp_id
+from mtaq.model.copies import (
+    COPIED_STEP,
+    RECEIVED_STEP,
+    compute_checksum,
+    compute_digest,
+    find_parent_id,
+    format_amqp_id,
+)
 from mtaq.model.errors import BadMessage, BrokerUnavailable, StoreError
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.outbox import build_outbox_properties, decode_outbox
@@ -79,12 +86,12 @@ def encode_copy(
 ) -> QueueMessage:
     """Return the queue message for a new copy; *is_received* makes it an inbox message."""
     message_id = properties["message-id"]
-    parent_id, step = ("", RECEIVED_STEP) if is_received else (find_parent_id(properties), "")
+    parent_id, step = ("", RECEIVED_STEP) if is_received else (find_parent_id(properties), COPIED_STEP)
     return QueueMessage(
         body=orjson.dumps(properties),
         type=INBOX_TYPE if is_received else OUTBOX_TYPE,
         correlation_id=message_id if len(message_id.encode()) <= _MAX_ID_BYTES else "",
-        publish_id=format_amqp_id(copy_id, checksum, parent_id, step),
+        publish_id=format_amqp_id(copy_id, checksum, parent_id, step + compute_digest(properties)),
         priority=min(max(priority, 0), _MAX_PRIORITY),
     )
 

@@ -14,7 +14,7 @@ import orjson
 
 from mtaq.model.codec import encode_content
 from mtaq.model.coercion import coerce_properties
-from mtaq.model.copies import compute_checksum, find_parent_id, format_amqp_id
+from mtaq.model.copies import COPIED_STEP, compute_checksum, compute_digest, find_parent_id, format_amqp_id
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
 from mtaq.model.times import utc_now
@@ -38,11 +38,12 @@ def encode_new_message(properties: Mapping[str, Any], copy_id: str, priority: in
     body = encode_json(properties)
     if not isinstance(properties.get("mime"), str) or "data" in properties or "headers" in properties:
         properties = orjson.loads(body)  # the checksum must be that of the JSON types
+    step = COPIED_STEP + compute_digest(properties)
     return QueueMessage(
         body=body,
         type=OUTBOX_TYPE,
         correlation_id=correlation_id(properties) or copy_id,
-        publish_id=format_amqp_id(copy_id, compute_checksum(properties), find_parent_id(properties)),
+        publish_id=format_amqp_id(copy_id, compute_checksum(properties), find_parent_id(properties), step),
         priority=resolve_priority(properties, priority),
     )
 

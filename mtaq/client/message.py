@@ -26,7 +26,15 @@ from mtaq.model.codec import (
     get_stored_header,
     is_stored,
 )
-from mtaq.model.copies import LEGACY_ID_PREFIX, compute_checksum, derive_copy_id, format_amqp_id, identify
+from mtaq.model.copies import (
+    COPIED_STEP,
+    LEGACY_ID_PREFIX,
+    compute_checksum,
+    compute_digest,
+    derive_copy_id,
+    format_amqp_id,
+    identify,
+)
 from mtaq.model.errors import BadMessage
 from mtaq.model.legacy_ids import legacy_script_copy_id
 from mtaq.model.queue_message import (
@@ -332,20 +340,22 @@ class Message(MutableMapping[str, Any]):
     def next_message_id(self, queue: str) -> str:
         """Return the AMQP message_id for the next publish of this message, which holds the new copy's ID.
 
-        The ID depends on the consumed message, both queues, the copy's checksum and the number of such copies so far. A
-        script that processes the message again therefore produces the same ID, and delivery sends only one of them.
+        The ID depends on the consumed message, both queues, the copy's content and destination, and the number of such
+        copies so far. A script that publishes the same copy again produces the same ID, so only one of them is sent.
         """
         identity, consumed = self._identity, self.consumed
         checksum = compute_checksum(self._properties)
         is_legacy = self.amqp_id.startswith(LEGACY_ID_PREFIX) or (
             consumed.type == INBOX_TYPE and not identity.is_issued_by_mtaq
         )
-        destination = (queue, self.envelope, self.recipient if is_legacy else checksum)
+        # Without a digest, mtaq 0.3 may have queued it, and a script of that version may have forwarded it already.
+        step = COPIED_STEP + compute_digest(self._properties) if identity.has_digest else ""
+        destination = (queue, self.envelope, self.recipient if is_legacy else checksum + step)
         number = self._publish_counts[destination] = self._publish_counts.get(destination, 0) + 1
         if is_legacy:  # mtaq 0.2 queued it, and a script of that version may have forwarded it already
             return legacy_script_copy_id(consumed, self.amqp_id, destination, number)
-        seed = identity.key + f"{consumed.queue}\0{queue}\0{checksum}\0{number}".encode()
-        return format_amqp_id(derive_copy_id(identity.id, seed), checksum, self.copy_id)
+        seed = (identity.former_key or identity.key) + f"{consumed.queue}\0{queue}\0{checksum}{step}\0{number}".encode()
+        return format_amqp_id(derive_copy_id(identity.id, seed), checksum, self.copy_id, step)
 
     def derived_id(self, queue: str, purpose: str) -> str | None:
         """Return an AMQP message_id derived from ``origin``, or ``None`` if the origin is unknown."""

@@ -10,12 +10,12 @@ from typing import Any, Final
 
 import orjson
 
-from mtaq.model.copies import CopyIdentity, derive_copy_id, format_amqp_id, identify
+from mtaq.model.copies import RECEIVED_STEP, CopyIdentity, derive_copy_id, format_amqp_id, identify
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import load_outbox_json, parse_outbox_properties
 from mtaq.model.outcome import Outcome
-from mtaq.model.queue_message import REDELIVERED_HEADER, QueueDelivery, is_outbox_subqueue
+from mtaq.model.queue_message import IMPORT_HEADER, REDELIVERED_HEADER, QueueDelivery, is_outbox_subqueue
 
 #: A result that was sent back to the outbox after this many rejections is going round in a loop.
 MAX_RETURNED_FAILURES: Final = 10
@@ -47,6 +47,13 @@ class ClaimedMessage:
         outcome["id"] = self.identity.id
         if self.copy_number:
             outcome["number"], outcome["identity"] = self.copy_number, uuid.uuid4().hex
+
+    @property
+    def may_have_other_key(self) -> bool:
+        """Whether ``DeliveryJournal.choose_key`` must be asked. A step without a digest is mail that 0.3 received."""
+        if not is_first_delivery(self.delivery) or self.message.attempts:
+            return True
+        return IMPORT_HEADER in self.delivery.headers or self.identity.step == RECEIVED_STEP
 
     @property
     def priority(self) -> int:

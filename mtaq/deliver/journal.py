@@ -59,15 +59,17 @@ class DeliveryJournal:
         return Claim(self, claimed)
 
     async def choose_key(self, claimed: ClaimedMessage) -> bytes:
-        """Return the journal key of a message that is redelivered or imported.
+        """Return the journal key of a message that may have been processed before.
 
-        A message that mtaq 0.2 started on stays under its old key. An imported message gets a new key if its attempt
-        failed, so that a corrected export is sent.
+        A message that an older release started on stays under its old key. An imported message gets a new key if its
+        attempt failed, so that a corrected export is sent.
 
         Raises:
             BrokerUnavailable: The journal cannot be read.
         """
         delivery, key = claimed.delivery, claimed.identity.key
+        if (former_key := claimed.identity.former_key) and await self._peek(former_key) is not None:
+            key = former_key
         may_be_legacy = delivery.redelivered or delivery.publish_id.startswith(LEGACY_ID_PREFIX)
         if may_be_legacy and claimed.identity.is_issued_by_mtaq:
             legacy_key = legacy_journal_key(delivery)
@@ -128,7 +130,7 @@ class Claim:
         if not delivery.publish_id:
             return self._claims.get_count(claimed.key) > 1
         # A consumer that passes the ID on does not mark what it forwards again after a crash.
-        is_passed_on = identity.step == RECEIVED_STEP and delivery.type != INBOX_TYPE
+        is_passed_on = identity.step.startswith(RECEIVED_STEP) and delivery.type != INBOX_TYPE
         if identity.is_issued_by_mtaq and (is_passed_on or self._was_consumed_here):
             return True
         # A crash can cause a retry to be published twice.

@@ -35,7 +35,7 @@ from mtaq.deliver.idempotency import copy_owner_headers
 from mtaq.deliver.names import DeliveryNames
 from mtaq.mime.extract import extracted
 from mtaq.mime.headers import body_start
-from mtaq.model.copies import CopyIdentity, compute_checksum, format_amqp_id, identify_body
+from mtaq.model.copies import DEAD_STEP, CopyIdentity, compute_checksum, format_amqp_id, identify_body
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TooLarge, UnconfirmedPublish
 from mtaq.model.legacy_ids import legacy_follow_up_id
 from mtaq.model.message import OutboxMessage
@@ -189,7 +189,9 @@ class ResultPublisher:
             body=delivery.body,
             type=delivery.type or OUTBOX_TYPE,
             correlation_id=delivery.correlation_id,
-            publish_id=format_next_amqp_id(identity, step_seed),
+            publish_id=format_amqp_id(
+                identity.id, identity.checksum, identity.parent_id, DEAD_STEP + step_seed[:7].hex()
+            ),
             priority=delivery.priority,
             headers={
                 **_get_trace_headers(delivery),

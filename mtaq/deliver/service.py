@@ -20,7 +20,7 @@ from mtaq.deliver.attempt import AttemptRunner
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.bounces import DsnPlanner
 from mtaq.deliver.cancellation import check_cancelled, confirm_cancellation
-from mtaq.deliver.claimed import ClaimedMessage, is_first_delivery, read_delivery, validate_result_queues
+from mtaq.deliver.claimed import ClaimedMessage, read_delivery, validate_result_queues
 from mtaq.deliver.classify import MAX_RETRY_S, build_outcome
 from mtaq.deliver.combine import count_copies
 from mtaq.deliver.connector import Connector
@@ -64,7 +64,7 @@ from mtaq.model.errors import BadMessage, ClaimConflict
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import apply_outbox_changes
 from mtaq.model.outcome import Outcome
-from mtaq.model.queue_message import IMPORT_HEADER, URGENT_PRIORITY, QueueDelivery
+from mtaq.model.queue_message import URGENT_PRIORITY, QueueDelivery
 from mtaq.net.slots import ConnectionSlots
 from mtaq.state.refresh_tokens import RefreshTokenStore
 from mtaq.state.rule_set import LiveRules
@@ -262,7 +262,7 @@ class DeliveryService:
         claim: Claim | None = None
         try:
             claimed_message = self._read(delivery)
-            if not is_first_delivery(delivery) or claimed_message.message.attempts or IMPORT_HEADER in delivery.headers:
+            if claimed_message.may_have_other_key:
                 claimed_message.key = await self._retry(self._journal.choose_key, claimed_message)
             claim, conflict_count = self._journal.create_claim(claimed_message), 0
             message = claimed_message.message

@@ -21,7 +21,7 @@ from mtaq.feedback.tokens import HEADER_NAME, TOKEN_PATTERN, mask_return_paths, 
 from mtaq.mime.headers import body_start
 from mtaq.model.address import Address
 from mtaq.model.codec import encode_content
-from mtaq.model.copies import compute_checksum, derive_copy_id, format_amqp_id
+from mtaq.model.copies import FOLLOW_UP_STEP, compute_checksum, derive_copy_id, format_amqp_id
 from mtaq.model.queue_message import DSN_TYPE, REDELIVERED_HEADER, QueueMessage
 from mtaq.reports import Report
 from mtaq.reports.categories import RECIPIENT_CATEGORIES
@@ -118,7 +118,7 @@ class IncomingFeedback:
             body=orjson.dumps(properties),
             type=DSN_TYPE,
             correlation_id=copy_id,
-            publish_id=format_amqp_id(copy_id, compute_checksum(properties), mail.copy_id),
+            publish_id=format_amqp_id(copy_id, compute_checksum(properties), mail.copy_id, FOLLOW_UP_STEP),
             headers={REDELIVERED_HEADER: True},
         )
 

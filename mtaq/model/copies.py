@@ -2,9 +2,12 @@
 """Copy IDs, which identify one copy of a message to one recipient.
 
 mtaq keeps the ID in the AMQP ``message_id``, as ``mtaq/<checksum>/<step>/<copy ID>/<parent ID>``. The checksum covers
-the envelope and the content. If another program passes that ``message_id`` on with different mail, the checksum no
-longer matches, and the message counts as a new copy whose parent is the old one. The step tells apart the queue
-messages that carry one copy in turn, such as its retries.
+the envelope and the identifying headers. The step of a new copy ends with a digest of its whole content and its route.
+If another program passes that ``message_id`` on with different mail, one of the two no longer matches, and the message
+counts as a new copy whose parent is the old one. The queue messages that carry a copy later, such as its retries, each
+have another step.
+
+mtaq 0.3 wrote no digest. Different mail under such a ``message_id`` has different keys, but may share a copy ID.
 
 Other messages get an ID that is derived from their ``message_id`` and body, or a random one if they have no
 ``message_id``. Nothing here raises on malformed JSON properties.
@@ -14,7 +17,8 @@ from __future__ import annotations
 
 import binascii
 import re
-from collections.abc import Mapping
+import zlib
+from collections.abc import Iterator, Mapping
 from datetime import datetime
 from functools import lru_cache
 from hashlib import sha256
@@ -30,14 +34,22 @@ from mtaq.model.identity import derive_id, parse_id_time
 AMQP_ID_PREFIX: Final = "mtaq/"
 #: Starts the AMQP ``message_id`` that ``mtaq.client`` 0.2 gives to a script's copy.
 LEGACY_ID_PREFIX: Final = "mtaq-copy-"
-#: The step of a copy that the SMTP server or the spool published.
+#: Start the step of a copy that mtaq received, of any other new copy, and of a dead letter.
 RECEIVED_STEP: Final = "in"
+COPIED_STEP: Final = "cp"
+DEAD_STEP: Final = "dl"
+#: The step of mail that mtaq generates, and that is the same copy even if its trace headers differ.
+FOLLOW_UP_STEP: Final = "0" * 16
+#: The properties, other than the content itself, that decide what is sent and by which route.
+DIGESTED_PROPERTIES: Final = ("headers", "data", "inlinecss", "smarthost", "route", "pool", "ips")
 
 #: A message with a longer header section is compared by its whole content.
 _MAX_HEADER_CHARS: Final = 32_768
 _HASH_CHUNK_CHARS: Final = 1 << 20
 
 _match_amqp_id: Final = re.compile(r"mtaq/([0-9a-f]{16})/(\w{0,16})/([\w.-]{1,64})/([\w.-]{0,64})", re.ASCII).fullmatch
+_has_digest: Final = re.compile(r"(?:in|cp)[0-9a-f]{14}").fullmatch
+_is_follow_up: Final = re.compile(r"[0-9a-f]{16}").fullmatch
 _is_valid_id: Final = re.compile(r"[\w.-]{1,64}", re.ASCII).fullmatch
 _find_blank_line: Final = re.compile(r"\n\r?\n").search
 _find_identifying_headers: Final = re.compile(r"\n(?i:message-id|subject)[ \t]*:[^\n]*(?:\n[ \t][^\n]*)*").findall
@@ -56,6 +68,7 @@ class CopyIdentity(NamedTuple):
         is_issued_by_mtaq: Whether mtaq chose the ``message_id``, so that a second message with this key cannot be a
             deliberate repetition.
         step: The step in the ``message_id``.
+        former_key: The key that mtaq 0.3 gave this message, if it may have queued it and that key was different.
     """
 
     id: str
@@ -64,6 +77,12 @@ class CopyIdentity(NamedTuple):
     key: bytes
     is_issued_by_mtaq: bool = False
     step: str = ""
+    former_key: bytes = b""
+
+    @property
+    def has_digest(self) -> bool:
+        """Whether the step ends with a digest; see ``compute_digest``."""
+        return _has_digest(self.step) is not None
 
     @property
     def arrived_at(self) -> datetime | None:
@@ -75,16 +94,23 @@ def identify(amqp_id: str, body: bytes, properties: Mapping[str, Any]) -> CopyId
     """Return the identity of a queue message, given its AMQP ``message_id``, its body and the parsed body."""
     checksum = compute_checksum(properties)
     match = _match_amqp_id(amqp_id)
-    if match is not None:
-        key = sha256(f"{amqp_id} {checksum}".encode()).digest()
+    if match is None and not amqp_id.startswith(LEGACY_ID_PREFIX):
+        key = hash_queue_message(amqp_id, body)
+        return CopyIdentity(derive_copy_id("", key) if amqp_id else "", find_parent_id(properties), checksum, key)
+    key, former_key = sha256(f"{amqp_id} {checksum}".encode()).digest(), b""
+    if match is None:
+        original_checksum, step, copy_id, parent_id = checksum, "", derive_copy_id("", key), find_parent_id(properties)
+    else:
         original_checksum, step, copy_id, parent_id = match.groups()
-        if checksum != original_checksum:
-            copy_id, parent_id = derive_copy_id(copy_id, checksum.encode()), copy_id
-        return CopyIdentity(copy_id, parent_id, checksum, key, True, step)
-    is_legacy_copy = amqp_id.startswith(LEGACY_ID_PREFIX)
-    key = sha256(f"{amqp_id} {checksum}".encode()).digest() if is_legacy_copy else hash_queue_message(amqp_id, body)
-    copy_id = derive_copy_id("", key) if amqp_id else ""
-    return CopyIdentity(copy_id, find_parent_id(properties), checksum, key, is_legacy_copy)
+    changed_digest = ""
+    if _has_digest(step) is not None:
+        if (digest := compute_digest(properties)) != step[2:]:
+            key, changed_digest = sha256(key + digest.encode()).digest(), digest
+    elif _is_follow_up(step) is None:  # only delivery reads a follow-up, and its content may change form
+        key, former_key = sha256(key + compute_digest(properties).encode()).digest(), key
+    if checksum != original_checksum or changed_digest:
+        copy_id, parent_id = derive_copy_id(copy_id, (checksum + changed_digest).encode()), copy_id
+    return CopyIdentity(copy_id, parent_id, checksum, key, True, step, former_key)
 
 
 def identify_body(amqp_id: str, body: bytes) -> CopyIdentity:
@@ -101,10 +127,13 @@ def format_amqp_id(copy_id: str, checksum: str, parent_id: str = "", step: str =
     return f"{AMQP_ID_PREFIX}{checksum}/{step}/{copy_id}/{parent_id}"
 
 
-def replace_checksum(amqp_id: str, checksum: str) -> str:
+def update_amqp_id(amqp_id: str, properties: Mapping[str, Any]) -> str:
     """Return the AMQP ``message_id`` for a copy whose content mtaq has put in another form."""
     match = _match_amqp_id(amqp_id)
-    return amqp_id if match is None else format_amqp_id(match[3], checksum, match[4], match[2])
+    if match is None:
+        return amqp_id
+    step = match[2] if _has_digest(match[2]) is None else match[2][:2] + compute_digest(properties)
+    return format_amqp_id(match[3], compute_checksum(properties), match[4], step)
 
 
 def derive_copy_id(parent_id: str, seed: bytes) -> str:
@@ -125,6 +154,18 @@ def hash_queue_message(amqp_id: str, body: bytes) -> bytes:
     return digest.digest()
 
 
+def compute_digest(properties: Mapping[str, Any]) -> str:
+    """Return 14 hex digits that depend on the whole content and on the route. ``mime`` may be bytes.
+
+    A CRC is enough for the content, because only the copies under one ``message_id`` are compared.
+    """
+    crc = size_bytes = 0
+    for chunk in _iter_content(properties):
+        crc, size_bytes = zlib.crc32(chunk, crc), size_bytes + len(chunk)
+    values = {name: properties[name] for name in DIGESTED_PROPERTIES if properties.get(name) is not None}
+    return sha256(f"{crc} {size_bytes} {_to_json(values) if values else ''}".encode()).hexdigest()[:14]
+
+
 def compute_checksum(properties: Mapping[str, Any]) -> str:
     """Return a checksum that is equal for the same mail with the same envelope; see ``fingerprint_content``."""
     return add_envelope(fingerprint_content(properties), properties.get("envelope"), properties.get("recipient"))
@@ -138,8 +179,7 @@ def add_envelope(fingerprint: str, sender: Any, recipient: Any) -> str:
 def fingerprint_content(properties: Mapping[str, Any]) -> str:
     """Return the ``Message-ID`` and ``Subject`` headers or, if there is no ``Message-ID``, a digest of the content.
 
-    A script that runs twice may add a different timestamp each time, so other headers and the body are not compared
-    unless they are all there is. Template data always counts. ``mime`` may be bytes.
+    Template data always counts. ``mime`` may be bytes. mtaq 0.3 computes the same value, so it must not change.
     """
     edits, data = properties.get("headers"), properties.get("data")
     fingerprint = _find_identity(_read_header_section(properties))
@@ -175,24 +215,34 @@ def _read_header_section(properties: Mapping[str, Any]) -> str:
 
 
 def _hash_content(properties: Mapping[str, Any]) -> str:
-    content, digest = properties.get("mime"), sha256()
+    digest = sha256()
+    for chunk in _iter_content(properties):
+        digest.update(chunk)
+    return digest.hexdigest()
+
+
+def _iter_content(properties: Mapping[str, Any]) -> Iterator[bytes]:
+    """Yield the content in chunks or, if it is stored, its headers and the digest in its key."""
+    content = properties.get("mime")
     if isinstance(content, str):
         for start in range(0, len(content), _HASH_CHUNK_CHARS):
-            digest.update(content[start : start + _HASH_CHUNK_CHARS].encode(errors="replace"))
+            yield content[start : start + _HASH_CHUNK_CHARS].encode(errors="replace")
     elif content is not None:
-        digest.update(content if isinstance(content, bytes) else _to_json(content).encode())
+        yield content if isinstance(content, bytes) else _to_json(content).encode()
     else:
-        try:
-            if properties.get("mime-base64") is not None:
-                digest.update(decode_content(properties))
-            else:
-                digest.update(get_stored_header(properties) or b"")
-                key = str(properties.get("key"))
-                # mtaq's keys end with the digest of the content, and start with a name that may be random.
-                digest.update((key[-64:] if re.fullmatch(r"[0-9a-f.]+\.[0-9a-f]{64}", key) else key).encode())
-        except BadMessage:
-            pass  # delivery dead-letters the message
-    return digest.hexdigest()
+        yield _decode_other_content(properties)
+
+
+def _decode_other_content(properties: Mapping[str, Any]) -> bytes:
+    try:
+        if properties.get("mime-base64") is not None:
+            return decode_content(properties)
+        key = str(properties.get("key"))
+        # mtaq's keys end with the digest of the content, and start with a name that may be random.
+        key = key[-64:] if re.fullmatch(r"[0-9a-f.]+\.[0-9a-f]{64}", key) else key
+        return (get_stored_header(properties) or b"") + key.encode()
+    except BadMessage:
+        return b""  # delivery dead-letters the message
 
 
 def _to_json(value: Any) -> str:

@@ -22,7 +22,15 @@ from mtaq.mime.extract import extract_shared_fields
 from mtaq.mime.headers import body_start, find_special_headers
 from mtaq.mime.tidy import HIDDEN_HEADERS, remove_hidden_headers
 from mtaq.model.codec import STORED_PROPERTIES, stored_properties
-from mtaq.model.copies import RECEIVED_STEP, add_envelope, derive_copy_id, fingerprint_content, format_amqp_id
+from mtaq.model.copies import (
+    DIGESTED_PROPERTIES,
+    RECEIVED_STEP,
+    add_envelope,
+    compute_digest,
+    derive_copy_id,
+    fingerprint_content,
+    format_amqp_id,
+)
 from mtaq.model.errors import BrokerError, QueueFull, StoreError, TooLarge
 from mtaq.model.identity import RANDOM_BYTES, TRACE_RANDOM_BYTES, make_traceparent, transaction_id
 from mtaq.model.queue_message import INBOX_TYPE, REPORT_TYPE, TRACE_HEADER, QueueMessage
@@ -333,7 +341,7 @@ class Intake:
                 message.content = b""  # free large content before publishing
             properties = message.properties if report is None else message.properties | {"report": report}
             encoded_copies = encode_inbox(properties, destination.recipients, content, message.key)
-            fingerprint = _fingerprint(properties, content, message.key)
+            fingerprint, step = _fingerprint(properties, content, message.key)
             del content
             for recipient, body in encoded_copies:
                 if max_bytes is not None and len(body) > max_bytes:
@@ -346,7 +354,7 @@ class Intake:
                     body=body,
                     type=message_type,
                     correlation_id=recipient.message_id,
-                    publish_id=format_amqp_id(copy_id, checksum, parent_id, RECEIVED_STEP),
+                    publish_id=format_amqp_id(copy_id, checksum, parent_id, step),
                     priority=priority,
                     headers=headers,
                 )
@@ -444,9 +452,9 @@ def build_accepted_reply(message: ReceivedMessage, *, smtputf8: bool) -> Reply:
     return Reply(250, "2.6.0", tuple(lines))
 
 
-def _fingerprint(properties: Mapping[str, Any], content: bytes, key: StoredKey | None) -> str:
-    """Return the content fingerprint that the JSON of each recipient has."""
+def _fingerprint(properties: Mapping[str, Any], content: bytes, key: StoredKey | None) -> tuple[str, str]:
+    """Return the content fingerprint that the JSON of each recipient has, and the step for its AMQP ID."""
     content_properties: Mapping[str, Any] = {"mime": content} if key is None else stored_properties(content, str(key))
-    return fingerprint_content(
-        {"headers": properties.get("headers"), "data": properties.get("data"), **content_properties}
-    )
+    mail = {name: properties[name] for name in DIGESTED_PROPERTIES if name in properties}
+    mail.update(content_properties)
+    return fingerprint_content(mail), RECEIVED_STEP + compute_digest(mail)

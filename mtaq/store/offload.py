@@ -12,7 +12,7 @@ import orjson
 
 from mtaq.mime.headers import body_start
 from mtaq.model.codec import CONTENT_PROPERTIES, decode_content, stored_properties
-from mtaq.model.copies import compute_checksum, replace_checksum
+from mtaq.model.copies import update_amqp_id
 from mtaq.model.errors import BadMessage
 from mtaq.model.queue_message import QueueMessage
 from mtaq.model.stored_key import StoredKey, new_object_name
@@ -28,7 +28,7 @@ _MAX_TEMPLATE_BYTES = 50_000_000
 async def offload_queue_message(queue_message: QueueMessage, store: MessageStore) -> QueueMessage:
     """Like ``offload_content``, for an encoded message, which keeps its copy ID."""
     properties = await offload_content(orjson.loads(queue_message.body), store)
-    amqp_id = queue_message.publish_id and replace_checksum(queue_message.publish_id, compute_checksum(properties))
+    amqp_id = queue_message.publish_id and update_amqp_id(queue_message.publish_id, properties)
     return replace(queue_message, body=orjson.dumps(properties), publish_id=amqp_id)
 
 

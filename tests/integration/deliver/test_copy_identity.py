@@ -10,7 +10,7 @@ import orjson
 import pytest
 
 from mtaq.client.encoding import encode_new_message, new_copy_id
-from mtaq.model.copies import RECEIVED_STEP, compute_checksum, format_amqp_id
+from mtaq.model.copies import RECEIVED_STEP, compute_checksum, compute_digest, format_amqp_id
 from mtaq.model.times import format_time
 from tests.support.delivery import NAMES, DeliveryHarness, FakeEntry, options, outbox_json
 from tests.support.fake_mx import OK, FakeMx, Script
@@ -79,16 +79,20 @@ async def test_requeued_dead_letter_is_retried_despite_earlier_journal_entry():
 async def test_different_messages_sharing_one_amqp_id_are_each_delivered_once(amqp_id):
     copies = [MAIL | {"recipient": f"member{number}@example.com"} for number in range(3)]
     copies.append(copies[0] | {"mime": MIME.replace("Invoice", "Reminder")})
+    copies.append(copies[0] | {"mime": MIME.replace("Hello", "The second invoice")})
+    copies.append(copies[0] | {"route": "default"})
     async with relay() as (harness, mx):
         for run in range(2):
             for copy in copies:
                 await harness.deliver(copy | {"checked-at": run}, publish_id=amqp_id)
         assert len(mx.mail) == len(harness.lines.of("delivery.duplicate")) == len(copies)
-        assert len({stored.json["copy-id"] for stored in harness.queues.stored["results"]}) == len(copies)
+        if not amqp_id.startswith("mtaq-copy"):
+            assert len({stored.json["copy-id"] for stored in harness.queues.stored["results"]}) == len(copies)
 
 
-async def test_inbound_message_forwarded_to_outbox_twice_is_delivered_once():
-    amqp_id = format_amqp_id(new_copy_id(), compute_checksum(MAIL), step=RECEIVED_STEP)
+@pytest.mark.parametrize("digest", [compute_digest(MAIL), ""])
+async def test_inbound_message_forwarded_to_outbox_twice_is_delivered_once(digest):
+    amqp_id = format_amqp_id(new_copy_id(), compute_checksum(MAIL), step=RECEIVED_STEP + digest)
     async with relay() as (harness, mx):
         for _ in range(2):
             await harness.deliver(MAIL, publish_id=amqp_id)
@@ -108,11 +112,11 @@ async def test_processing_a_message_twice_after_crash_sends_its_retry_or_bounce_
     amqp_id = new_amqp_id()
     async with relay(reply) as (harness, mx):
         for stamp in ("first", "second"):
-            await harness.deliver(MAIL | {"mime": f"X-Run: {stamp}\r\n{MIME}"}, publish_id=amqp_id, redelivered=True)
+            await harness.deliver(MAIL | {"checked-at": stamp}, publish_id=amqp_id, redelivered=True)
             for entry in harness.journal.entries.values():
                 entry.settled = False  # as after a crash, so that the second copy publishes the follow-up again
         follow_ups = list(harness.queues.stored["outbox"])
-        assert len({stored.queue_message.body for stored in follow_ups}) == 2
+        assert len(follow_ups) == 2
         for stored in follow_ups:
             await deliver_again(harness, stored)
         assert len(mx.mail) == 1
@@ -146,6 +150,17 @@ async def test_journal_entry_from_version_0_2_prevents_duplicate_delivery(amqp_i
     async with relay() as (harness, mx):
         harness.journal.entries[key] = FakeEntry({"outcome": "delivered"}, settled=True)
         await harness.deliver(body, publish_id=amqp_id, redelivered=True)
+        assert (mx.mail, len(harness.lines.of("delivery.duplicate"))) == ([], 1)
+
+
+@pytest.mark.parametrize(("step", "redelivered"), [("in", False), ("", True), ("f" * 16, True)])
+async def test_journal_entry_from_version_0_3_prevents_duplicate_delivery(step, redelivered):
+    checksum = compute_checksum(MAIL)
+    amqp_id = format_amqp_id(new_copy_id(), checksum, step=step)
+    async with relay() as (harness, mx):
+        key = hashlib.sha256(f"{amqp_id} {checksum}".encode()).digest()
+        harness.journal.entries[key] = FakeEntry({"outcome": "delivered"}, settled=True)
+        await harness.deliver(MAIL, publish_id=amqp_id, redelivered=redelivered)
         assert (mx.mail, len(harness.lines.of("delivery.duplicate"))) == ([], 1)
 
 

@@ -8,7 +8,7 @@ import pytest
 from mtaq.client import Message
 from mtaq.client.encoding import encode_new_message, new_copy_id
 from mtaq.deliver.cancellation import Candidate
-from mtaq.model.copies import identify_body
+from mtaq.model.copies import compute_checksum, identify_body
 from mtaq.model.queue_message import IMPORT_HEADER, INBOX_TYPE
 from mtaq.model.times import to_unix_ms, utc_now
 from mtaq.state.cancellations import Cancellation
@@ -49,6 +49,19 @@ def test_copy_id_is_stable_when_rerun_script_skips_an_earlier_publish():
     first_try = consume()
     notification, original = publish(first_try, mime=NOTIFICATION), publish(first_try)
     assert publish(consume(), tags=["second try"]) == original != notification
+
+
+def test_rerun_script_that_skips_its_archive_copy_still_sends_the_other_once():
+    first_try = consume()
+    archived, original = publish(first_try, route="archive"), publish(first_try, route=None)
+    assert publish(consume(), route=None) == original != archived
+
+
+def test_copy_of_mail_received_by_version_0_3_has_the_id_that_the_old_client_gave_it():
+    amqp_id = f"mtaq/{compute_checksum(MAIL)}/in/relay.1/"
+    assert (
+        consume(amqp_id).next_message_id("outbox") == "mtaq/5bac7e22089cd5ee//copy.0000000000ud3goa1ih9imq5es.1/relay.1"
+    )
 
 
 def test_messages_that_share_an_amqp_id_get_different_copy_ids():

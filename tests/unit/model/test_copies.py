@@ -8,14 +8,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.model.copies import compute_checksum, derive_copy_id, format_amqp_id, identify, identify_body
+from mtaq.model.copies import (
+    COPIED_STEP,
+    compute_checksum,
+    compute_digest,
+    derive_copy_id,
+    format_amqp_id,
+    identify,
+    identify_body,
+)
 from mtaq.model.identity import recipient_id, transaction_id
 
 NOW = datetime(2026, 3, 1, 12, 0, 0, 123000, tzinfo=UTC)
 COPY_ID = recipient_id(transaction_id("relay-1", now=NOW, random_bytes=bytes(16)), 1)
 MIME = "Message-ID: <1@example.org>\r\nSubject: Invoice\r\n\r\nHello\r\n"
 MAIL = {"envelope": "ada@example.org", "recipient": "bob@example.com", "mime": MIME}
-AMQP_ID = format_amqp_id(COPY_ID, compute_checksum(MAIL))
+AMQP_ID = format_amqp_id(COPY_ID, compute_checksum(MAIL), step=COPIED_STEP + compute_digest(MAIL))
 KEY = f"{'a' * 32}.1.50.5000.{'b' * 64}"
 
 
@@ -28,10 +36,8 @@ def identify_mail(amqp_id=AMQP_ID, **changes):
     [
         {},
         {"tags": ["seen"], "checked-at": 17},
-        {"mime": "X-Checked: 12:00\r\n" + MIME + "A footer\r\n"},
-        {"headers": {"prepend": {"X-Checked": "12:00"}}},
-        {"mime": None, "mime-base64": base64.b64encode(MIME.encode() + b"\xff").decode()},
-        {"mime": None, "mime-header": MIME.removesuffix("Hello\r\n"), "key": KEY},
+        {"smarthost": None},
+        {"mime": None, "mime-base64": base64.b64encode(MIME.encode()).decode()},
     ],
 )
 def test_republished_message_keeps_its_copy_id(changes):
@@ -40,20 +46,42 @@ def test_republished_message_keeps_its_copy_id(changes):
     assert (identity.id, identity.key, identity.arrived_at) == (COPY_ID, identify_mail().key, NOW)
 
 
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"recipient": "ann@example.com"},
-        {"envelope": "billing@example.org"},
-        {"mime": MIME.replace("Invoice", "Reminder")},
-        {"mime": MIME.replace("Invoice", "Invoice\r\n 2")},
-        {"mime": MIME.replace("<1@", "<2@")},
-        {"mime": "Subject: Invoice\r\n\r\n" + MIME},
-        {"headers": {"replace": {"SUBJECT": "Reminder"}}},
-        {"data": {"name": "Ann"}},
-        {"mime": {"subject": "Invoice", "text": "Hello"}},
-    ],
-)
+DIFFERENT_MAIL = [
+    {"recipient": "ann@example.com"},
+    {"envelope": "billing@example.org"},
+    {"mime": MIME.replace("Invoice", "Reminder")},
+    {"mime": MIME.replace("Invoice", "Invoice\r\n 2")},
+    {"mime": MIME.replace("<1@", "<2@")},
+    {"mime": "Subject: Invoice\r\n\r\n" + MIME},
+    {"mime": MIME.replace("Hello", "Hallo")},
+    {"mime": "X-Checked: 12:00\r\n" + MIME},
+    {"headers": {"replace": {"SUBJECT": "Reminder"}}},
+    {"headers": {"prepend": {"X-Checked": "12:00"}}},
+    {"data": {"name": "Ann"}},
+    {"mime": {"subject": "Invoice", "text": "Hello"}},
+    {"mime": None, "mime-base64": base64.b64encode(MIME.encode() + b"\xff").decode()},
+    {"mime": None, "mime-header": MIME.removesuffix("Hello\r\n"), "key": KEY},
+    {"mime": None, "mime-header": MIME.removesuffix("Hello\r\n"), "key": KEY.replace("b", "c")},
+    {"smarthost": {"hostname": "archive.example.org"}},
+    {"smarthost": {"hostname": "archive.example.org", "port": 2525}},
+    {"route": "archive"},
+    {"pool": "bulk"},
+    {"ips": ["192.0.2.1"]},
+]
+
+
+@pytest.mark.parametrize("step", ["in", "", "dl" + "0" * 14])
+def test_different_mail_under_an_amqp_id_without_digest_is_never_a_duplicate(step):
+    amqp_id = format_amqp_id(COPY_ID, compute_checksum(MAIL), step=step)
+    assert len({identify_mail(amqp_id, **changes).key for changes in [{}, *DIFFERENT_MAIL]}) == len(DIFFERENT_MAIL) + 1
+    assert identify_mail(amqp_id).id == COPY_ID
+
+
+def test_different_mail_never_shares_a_copy_id():
+    assert len({identify_mail(**changes).id for changes in DIFFERENT_MAIL}) == len(DIFFERENT_MAIL)
+
+
+@pytest.mark.parametrize("changes", DIFFERENT_MAIL)
 def test_different_message_with_same_amqp_id_gets_derived_copy_id(changes):
     """A copy ID tells apart the messages that a consumer script publishes for one received message."""
     identity = identify_mail(**changes)
