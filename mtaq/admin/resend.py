@@ -161,8 +161,6 @@ async def _prepare_resend(copy: Copy, properties: Mapping[str, Any], settings: S
     if is_stored(properties):
         await _check_stored_content(properties["key"], settings)
     message = {name: value for name, value in properties.items() if name not in _STALE_PROPERTIES}
-    if str(message.get("recipient")).lower() != copy.recipient.lower():  # the script changed it
-        message["recipient"] = copy.recipient
     return prepare_injection(orjson.dumps(message | {"copy-id": copy.id}), settings)
 
 

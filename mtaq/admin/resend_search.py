@@ -2,27 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES, is_returned_result
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import archive_queues
 from mtaq.config import Settings
 from mtaq.deliver.delays.requeue import QueuedMail
+from mtaq.model.codec import is_stored
 from mtaq.model.errors import UnconfirmedPublish
 from mtaq.model.queue_message import OUTCOME_HEADER, RESULT_TYPE, ScannedMessage
 from mtaq.telemetry.event_types import REPEATED
 
 #: How many messages of each result or archive queue are searched, oldest first.
-MAX_SCANNED_MESSAGES = 20_000
+MAX_SCANNED_MESSAGES = 200_000
 #: Total size of the messages held in memory at once.
 MAX_BATCH_BYTES = 32_000_000
 
 CONTENT_GONE_REASON = (
     "the content is gone from the queues. Resending needs a copy in an archive queue, or a result with `keepmime`, "
     "that has not been consumed"
+)
+_OTHER_RECIPIENT_REASON = (
+    "the archive has only the original, which was addressed to someone else. To resend the copies that a script "
+    "makes, have it set `keepmime`"
 )
 _PENDING_STATUSES = ("waiting", "awaiting_script", "queued", "scheduled", "held", "paused", "deferred", "cancelling")
 
@@ -69,6 +74,13 @@ def classify_status(status: str) -> CopyState:
     if status in ("delivered", "duplicate", REPEATED):
         return "delivered"
     return "pending" if status in _PENDING_STATUSES else "failed"
+
+
+def _has_sent_content(result: Mapping[str, Any]) -> bool:
+    """Return whether a result has the content that was sent, rather than the key of content that a script replaced."""
+    if not is_stored(result):
+        return result.get("mime") is not None or result.get("mime-base64") is not None
+    return bool(result.get("keepmime")) or not result.keys() & {"mime-header", "mime-header-base64"}
 
 
 class CopySearch:
@@ -133,11 +145,11 @@ class CopySearch:
         # The history may lag behind, and it takes a success result that came back to the outbox for a failure.
         if copy.id == mail.copy_id and (copy.state == "pending" or is_late_bounce or is_returned_result(message)):
             copy.state = state
-        if any(mail.properties.get(name) is not None for name in ("mime", "mime-base64", "key")):
+        if _has_sent_content(mail.properties):
             self._keep(copy, mail)
 
     def _visit_archived(self, message: ScannedMessage) -> None:
-        """Use a received message as the content of all copies that were made from it."""
+        """Use a received message as the content of the copies for its own recipient; others may not have seen it."""
         message_id = message.correlation_id
         if message_id not in self._by_message_id and message_id not in self.copies_by_id:
             return
@@ -145,7 +157,10 @@ class CopySearch:
         if message_id not in self._by_message_id and not self._only_known:
             self._add(Copy(message_id, message_id, mail.recipient, "failed"))
         for copy in self._by_message_id.get(message_id, ()):
-            self._keep(copy, mail)
+            if copy.recipient.lower() == mail.recipient.lower():
+                self._keep(copy, mail)
+            elif not copy.problem:
+                copy.problem = _OTHER_RECIPIENT_REASON
 
     def _find(self, mail: QueuedMail, state: CopyState) -> Copy | None:
         """Return the requested copy that *mail* belongs to, adding it with *state* if it is new."""

@@ -8,18 +8,21 @@ from pathlib import Path
 import pytest
 
 from mtaq.admin.resend import resend_messages
+from mtaq.admin.resend_search import Copy
 from mtaq.broker.setup import create_broker, required_queues
 from mtaq.config import load
-from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueMessage
+from mtaq.model.queue_message import INBOX_TYPE, OUTBOX_TYPE, RESULT_TYPE, QueueMessage
 
 MESSAGE: dict[str, object] = {"message-id": "a.1", "recipient": "ann@example.com", "mime": "Subject: x\r\n\r\nx\r\n"}
 
 
-async def resend(directory: Path, queue: str, message: dict[str, object], kind: str) -> tuple[str, str, list[str]]:
+async def resend(
+    directory: Path, queue: str, message: dict[str, object], kind: str, known=()
+) -> tuple[str, str, list[str]]:
     """Publish *message* to *queue* and resend it. Return the new ID, the note and the IDs in the outbox."""
     overrides = [
         f"--data-directory={directory}", f"--rabbitmq-address=embedded://{directory}/queue",
-        "--rabbitmq-results=results", "--rabbitmq-dead=dead",
+        "--rabbitmq-results=results", "--rabbitmq-dead=dead", "--smtp-archive=archive",
     ]  # fmt: skip
     settings = load(path=None, environ={}, overrides=overrides)
     broker = create_broker(settings, "test")
@@ -27,8 +30,10 @@ async def resend(directory: Path, queue: str, message: dict[str, object], kind: 
     try:
         await broker.declare(required_queues(settings))
         body = json.dumps(message).encode()
-        await broker.publish(queue, QueueMessage(body=body, type=kind, headers={"reason": "x"}), timeout_s=30)
-        [outcome] = await resend_messages(broker, settings, ["a.1"])
+        await broker.publish(
+            queue, QueueMessage(body=body, type=kind, correlation_id="a.1", headers={"reason": "x"}), timeout_s=30
+        )
+        [outcome] = await resend_messages(broker, settings, ["a.1"], known)
         outbox_ids: list[str] = []
         await broker.scan("outbox", lambda waiting: outbox_ids.append(json.loads(waiting.body)["message-id"]))
         return outcome.new_id, outcome.note, outbox_ids
@@ -56,6 +61,7 @@ async def test_resending_from_result_assigns_new_message_id(tmp_path: Path) -> N
         ({"dkim": {"domain": "example.com", "selector": "s"}}, "key"),
         ({"smarthost": {"hostname": "mx.example.com", "username": "a", "password": "********"}}, "password"),
         ({"mime": None, "key": "0" * 32}, "store"),
+        ({"mime": None, "key": "0" * 32, "mime-header": "Subject: replaced by a script\r\n\r\n"}, "keepmime"),
     ],
 )
 async def test_resend_explains_why_incomplete_result_cannot_be_resent(
@@ -74,3 +80,10 @@ async def test_resend_reports_when_search_stopped_at_scan_limit(
     monkeypatch.setattr("mtaq.admin.resend_search.MAX_SCANNED_MESSAGES", 1)
     _, note, _ = await resend(tmp_path, "results", MESSAGE | {"message-id": "b.1"}, RESULT_TYPE)
     assert "among the first 1 messages of results" in note
+
+
+@pytest.mark.parametrize(("recipient", "is_resent"), [("Ann@example.com", True), ("pager@example.net", False)])
+async def test_archived_original_is_resent_only_to_its_own_recipient(tmp_path: Path, recipient, is_resent) -> None:
+    copy = Copy("copy.1", "a.1", recipient, "failed")
+    new_id, note, outbox_ids = await resend(tmp_path, "archive", MESSAGE, INBOX_TYPE, [copy])
+    assert (bool(new_id), len(outbox_ids), "someone else" in note) == (is_resent, is_resent, not is_resent)
