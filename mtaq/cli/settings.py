@@ -37,7 +37,7 @@ def load_settings(args: argparse.Namespace) -> Settings:
     return load(path=args.config, environ=os.environ, overrides=args.overrides)
 
 
-def load_or_exit(args: argparse.Namespace) -> Settings:
+def load_or_exit(args: argparse.Namespace, *, print_warnings: bool = True) -> Settings:
     """Load the settings and print any warnings. On errors, print them and exit with status 78."""
     try:
         settings = load_settings(args)
@@ -45,7 +45,8 @@ def load_or_exit(args: argparse.Namespace) -> Settings:
         _print_warnings(errors.warnings)
         print(errors, file=sys.stderr)
         sys.exit(exits.CONFIG)
-    _print_warnings(settings.warnings)
+    if print_warnings:
+        _print_warnings(settings.warnings)
     return settings
 
 

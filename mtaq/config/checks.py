@@ -134,16 +134,41 @@ def check_legacy_clients(draft: DraftSettings, problems: ConfigProblems) -> None
 
 
 def check_open_relay(draft: DraftSettings, problems: ConfigProblems) -> None:
-    """Reject a configuration that would make mtaq an open relay."""
-    if draft.settings.queues.rabbitmq_inbox != draft.settings.queues.rabbitmq_outbox:
-        return
+    """Reject a configuration that makes mtaq an open relay, and warn if a forwarding script would make it one."""
+    queues = draft.settings.queues
     for port, options in draft.enabled_ports():
-        if options.relay == "range" and options.smtp_range.covers_internet:
+        if options.relay != "range" or not options.smtp_range.covers_internet:
+            continue
+        if queues.rabbitmq_inbox == queues.rabbitmq_outbox:
             problem = (
                 f"an open relay on port {port}: anyone may connect and the inbox is the outbox; expected a smaller "
                 "range, smtp-relay: none, or another rabbitmq-inbox"
             )
             draft.report_error(problems, problem, "smtp-range", port=port)
+        elif queues.rabbitmq_inbox is not None and not options.smtp_auth_required:
+            problem = (
+                f"anyone may send mail for any recipient to the inbox through port {port}, which is an open relay if a "
+                f"script forwards it; expected a smaller range, or smtp-relay@{port}: none"
+            )
+            draft.report_warning(problems, problem, "smtp-range", port=port)
+
+
+def check_feedback_port(draft: DraftSettings, problems: ConfigProblems) -> None:
+    """Warn if other servers cannot deliver mail to ``feedback-address``. They use neither AUTH nor implicit TLS."""
+    settings = draft.settings
+    has_public_port = any(
+        port in settings.listen.smtp_port
+        and port not in SUBMISSION_PORTS
+        and options.smtp_range.covers_internet
+        and not options.smtp_auth_required
+        for port, options in draft.enabled_ports()
+    )
+    if settings.feedback.feedback_address is not None and not has_public_port:
+        problem = (
+            "no port accepts mail from the Internet, so late bounces and complaints are lost unless another server "
+            "passes them on; expected a separate port with smtp-range@PORT: 0.0.0.0/0;::/0 and smtp-relay@PORT: none"
+        )
+        draft.report_warning(problems, problem, "feedback-address")
 
 
 def check_persistence(draft: DraftSettings, problems: ConfigProblems) -> None:
@@ -328,6 +353,7 @@ CHECKS: tuple[tuple[tuple[str, ...], Callable[[DraftSettings, ConfigProblems], N
         ),
         check_open_relay,
     ),
+    (("feedback-address", "smtp-port", "smtp-enabled", "smtp-range", "smtp-auth-required"), check_feedback_port),
     (("rabbitmq-durable", "rabbitmq-persistent"), check_persistence),
     (("smtp-proxy",), check_proxies),
     (("smtp-enabled", "smtp-range", "smtp-extract"), check_extract),

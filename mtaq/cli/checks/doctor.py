@@ -54,7 +54,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 
 def _run_doctor(args: argparse.Namespace) -> int:
-    report = run_in_loop(run_checks(load_or_exit(args)))
+    report = run_in_loop(run_checks(load_or_exit(args, print_warnings=False)))
     if args.json:
         rows = [
             {"topic": topic, "mark": finding.severity, "text": finding.text, "cure": finding.fix}
@@ -75,7 +75,7 @@ async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
     # First and alone: on a busy host, the other checks' imports would use up its short timeouts.
     observation = await observe(settings)
     checks = {
-        "setup": check_trial_settings(settings),
+        "setup": _check_setup(settings),
         "instance": check_instance(settings),
         "broker": check_broker(settings),
         "cluster": check_peers(settings),
@@ -109,6 +109,13 @@ def _add_health_findings(findings: dict[str, list[Finding]], observation: Observ
             finding = replace(finding, severity=WARNING)
         findings[_HEALTH_TOPICS.get(problem.rule) or _HEALTH_TOPICS.get(problem.check, "mail flow")].append(finding)
     return findings
+
+
+async def _check_setup(settings: Settings) -> AsyncIterator[Finding]:
+    async for finding in check_trial_settings(settings):
+        yield finding
+    for warning in settings.warnings:
+        yield Finding(WARNING, warning)
 
 
 async def _check_reverse_dns(settings: Settings) -> AsyncIterator[Finding]:

@@ -71,6 +71,14 @@ def _run_doctor(relay: Relay) -> tuple[Findings, int]:
     return findings, result.returncode
 
 
+def test_doctor_reports_configuration_warnings(tmp_path: Path, dns: DnsServer) -> None:
+    options = {"feedback_address": "bounces@example.org", "dns_nameserver": f"127.0.0.1:{dns.port}"}
+    relay = Relay(
+        tmp_path, f"embedded://{tmp_path}/queue", smarthost="127.0.0.1", smarthost_port=free_port(), **options
+    )
+    assert ["feedback-address" in row["text"] for row in doctor_findings(relay)["setup"]] == [True]
+
+
 def test_doctor_passes_all_checks_on_healthy_relay(tmp_path: Path, dns: DnsServer) -> None:
     sink = Sink(tmp_path)
     relay = Relay(

@@ -196,10 +196,10 @@ def test_archive_queue_must_not_be_used_for_anything_else(queue):
 
 
 def test_trusting_x_mq_headers_on_public_port_warns():
-    [warning] = loaded("smtp-port=25,26", "smtp-range=0.0.0.0/0", "smtp-extract@26=trusted").warnings
+    [warning] = loaded("smtp-port=25,26", "smtp-range=0.0.0.0/0", "smtp-relay=none", "smtp-extract@26=trusted").warnings
     assert "smtp-range: port 25 trusts x-mq headers" in warning
     assert loaded("smtp-range=10.0.0.0/8").warnings == ()
-    assert loaded("smtp-range=::/0", "smtp-extract=false").warnings == ()
+    assert loaded("smtp-range=::/0", "smtp-relay=none", "smtp-extract=false").warnings == ()
 
 
 @pytest.mark.parametrize("queue", ["inbox", "local", "reports"])
@@ -281,3 +281,28 @@ def test_public_submission_port_without_required_auth_warns(certificate):
 
 def test_auth_required_without_auth_backend_is_rejected():
     assert "port 25 offers no authentication" in load_errors("smtp-auth-required=true")[0]
+
+
+PUBLIC_PORT = ("smtp-port=25,26", "smtp-range=10.0.0.0/8", "smtp-range@26=0.0.0.0/0;::/0", "smtp-extract=false")
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_reported"),
+    [((), True), (("smtp-relay@25=none",), True), (("smtp-relay@26=none",), False), (("rabbitmq-inbox=",), False)],
+)
+def test_public_port_that_relays_to_the_inbox_causes_a_warning(keys, is_reported):
+    assert any("smtp-relay@26" in warning for warning in loaded(*PUBLIC_PORT, *keys).warnings) is is_reported
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_reported"),
+    [
+        (("smtp-range=10.0.0.0/8",), True),
+        ((*PUBLIC_PORT, "smtp-enabled@26=false"), True),
+        (("smtp-port=25,587", "smtp-range@587=0.0.0.0/0"), True),
+        (PUBLIC_PORT, False),
+    ],
+)
+def test_feedback_address_without_a_public_port_causes_a_warning(keys, is_reported):
+    warnings = loaded("feedback-address=bounces@example.org", "smtp-relay=none", *keys).warnings
+    assert any("feedback-address" in warning for warning in warnings) is is_reported
