@@ -26,6 +26,7 @@ from tests.support.instance import Program, Sink, wait_until
 from tests.support.ports import free_port
 from tests.support.providers import ProviderSink, TokenServer
 from tests.support.rabbitmq import RabbitNode
+from tests.support.untrusted_client import untrusted_client
 
 pytestmark = pytest.mark.extended
 
@@ -81,7 +82,9 @@ class RecipeRelay:
         return result.stdout
 
     def __enter__(self) -> RecipeRelay:
-        assert "the configuration is valid" in self.run("mtaq config check")
+        output = self.run("mtaq config check 2>&1")
+        assert "the configuration is valid" in output
+        assert "smtp-range" not in output
         self.relay.start()
         wait_until(self.is_listening, f"the relay to listen: {self.relay.log}")
         return self
@@ -141,7 +144,7 @@ def test_web_application_recipe_posts_local_mail_and_rejects_other_domains(tmp_p
 
 
 def is_accepted(port: int, recipient: str) -> bool:
-    with smtplib.SMTP("127.0.0.1", port, timeout=60) as client:
+    with untrusted_client(port) as client:
         try:
             client.sendmail("a@example.org", recipient, "Subject: hello\r\n\r\nhello\r\n")
         except smtplib.SMTPRecipientsRefused:

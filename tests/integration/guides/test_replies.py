@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import smtplib
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -17,6 +16,7 @@ from mtaq.examples.replies import ReplyAddresses, parse_reply
 from tests.integration.client.test_example_scripts import rows
 from tests.support.guide import GUIDES, blocks
 from tests.support.instance import ROOT, Relay, Sink, wait_until
+from tests.support.untrusted_client import untrusted_client
 
 pytestmark = pytest.mark.extended
 
@@ -65,7 +65,7 @@ def test_reply_guide_setup_stores_reply_and_rejects_forged_address(
         reply["From"], reply["To"] = "ann@example.org", message_from_bytes(sent)["Reply-To"]
         reply.set_content("Grüße")
         reply.add_attachment(b"\0\1", "application", "pdf", filename="größe.pdf")
-        with smtplib.SMTP("127.0.0.1", relay.port, "client.test") as client:
+        with untrusted_client(relay.port) as client:
             forged = reply["To"].replace("4711", "4712")
             rejected = client.send_message(reply, to_addrs=[forged, reply["To"]])
         assert {recipient: code for recipient, (code, _) in rejected.items()} == {forged: 550}
