@@ -117,6 +117,10 @@ class DeliverOptions:
         optional(lambda text: str(parse_address(text))), "", reload=True, example="office@example.com",
         doc="Use this envelope sender and `From:` address for all mail through the smarthost, including bounces. The "
             "original `From:` becomes `Reply-To:`, unless the message already has that header.")
+    smarthost_signed_return_path: bool = option(
+        parse_boolean, "false", reload=True,
+        doc="Use return paths at `feedback-address` even with a login or a provider. The smarthost must accept them as "
+            "envelope senders.")
     smarthost_fallback: str | None = option(
         optional(validate_route_name), "", reload=True, example="backup",
         doc="Named route (`mtaq route`) to use when no smarthost is usable.")

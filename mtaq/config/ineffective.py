@@ -63,10 +63,11 @@ def _list_conditions(settings: Settings) -> list[_Condition]:
         ("spool-delay spool-remove spool-extract", "without spool-directory", settings.spool.spool_directory is None),
         ("smtp-sink-port", "without smtp-sink-address", deliver.smtp_sink_address is None),
         (
-            "smarthost-port smarthost-security smarthost-allow-plaintext-auth",
+            "smarthost-port smarthost-security smarthost-allow-plaintext-auth smarthost-signed-return-path",
             "without smarthost or smarthost-provider",
             deliver.smarthost is None,
         ),
+        ("smarthost-signed-return-path", "with smarthost-replace-sender", deliver.smarthost_replace_sender is not None),
         (
             "smarthost-oauth2-tenant",
             "while smarthost-oauth2-token-url is set",

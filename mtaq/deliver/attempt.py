@@ -259,10 +259,13 @@ class AttemptRunner:
                 transaction = replace(transaction, requiretls=False)
             if transaction.stored is None and transaction.body != "binarymime" and has_long_line(transaction.content):
                 transaction = await self._fold_long_lines(transaction, message)
+            sender = transaction.reverse_path
             if (feedback := self._feedback) is not None:
                 keeps_sender = is_sender_fixed(route, rule)
                 transaction = await feedback.prepare(context.claimed.message, transaction, keeps_sender=keeps_sender)
             transaction = await self._signing_planner.plan(message, transaction, route.provider)
+            if feedback is not None and sender is not None:
+                transaction = await self._signing_planner.keep_aligned(message, transaction, sender)
             if transaction.stored is not None:
                 fold = partial(self._fold_long_lines, message=message)
                 preparation = StoredPreparation(self._body_loader, fold, transaction.prepare_for_peer)

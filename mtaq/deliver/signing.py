@@ -19,6 +19,7 @@ from datetime import datetime
 from typing import Any
 
 from mtaq.config.providers import SmarthostProvider, load_smarthost_providers
+from mtaq.deliver.alignment import AlignmentChecker
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.signing_keys import SigningKeyCache
@@ -34,6 +35,7 @@ from mtaq.mailauth.from_field import find_author_domains
 from mtaq.mailauth.lookup import run_dns_steps
 from mtaq.mime.downconvert import ConversionError, downconvert, normalize_header_line_endings
 from mtaq.mime.headers import header_end
+from mtaq.model.address import Address
 from mtaq.model.dkim_property import DkimRequest
 from mtaq.model.dns import DnsLookup
 from mtaq.model.message import OutboxMessage, StoredBody
@@ -176,8 +178,8 @@ class SigningPlanner:
         """Sign with per-message keys and the keys in *rules*.
 
         Args:
-            new_dns_lookup: Creates a DNS lookup for one ARC validation. Without it, only chains validated on receipt
-                are extended.
+            new_dns_lookup: Creates a DNS lookup for one ARC validation or DMARC check. Without it, only chains
+                validated on receipt are extended.
         """
         self._rules = rules
         self._names = names
@@ -185,6 +187,7 @@ class SigningPlanner:
         self._events = events
         self._clock = clock
         self._keys = SigningKeyCache()
+        self._alignment = AlignmentChecker(new_dns_lookup)
         self.convert_8bit = True
 
     async def plan(self, message: OutboxMessage, transaction: Transaction, provider: str | None = None) -> Transaction:
@@ -227,6 +230,22 @@ class SigningPlanner:
             prepare_for_peer=plan,
             extra_bytes=_estimate_extra_bytes(plan, transaction),
         )
+
+    async def keep_aligned(self, message: OutboxMessage, transaction: Transaction, sender: Address) -> Transaction:
+        """Return the planned *transaction*, with the original *sender* if its new return path may break DMARC.
+
+        Mail from untrusted clients keeps the new one: it is being forwarded, so its own sender fails SPF or is forged.
+        """
+        return_path, plan = transaction.reverse_path, transaction.prepare_for_peer
+        if return_path is None or return_path == sender or not self._names.is_trusted(message.properties):
+            return transaction
+        may_break_dmarc = await self._alignment.may_break_dmarc(
+            transaction.content,
+            sender_domain=sender.domain,
+            new_domain=return_path.domain,
+            signing_domains=[signer.domain for signer in plan.signers] if isinstance(plan, _SigningPlan) else (),
+        )
+        return replace(transaction, reverse_path=sender) if may_break_dmarc else transaction
 
     def _log_unsigned(self, message: OutboxMessage, reason: str) -> None:
         self._events.write(

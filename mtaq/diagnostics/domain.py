@@ -17,6 +17,7 @@ import checkdmarc.smtp_tls_reporting
 import checkdmarc.spf
 
 from mtaq.config import Settings
+from mtaq.deliver.alignment import find_alignment
 from mtaq.diagnostics.dkim_record import check_dkim_record
 from mtaq.diagnostics.dkim_signing import check_signing_key
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
@@ -25,8 +26,9 @@ from mtaq.diagnostics.source_ips import check_ptr
 from mtaq.diagnostics.spf import check_spf_coverage
 from mtaq.diagnostics.txt_records import decode_txt, format_txt
 from mtaq.dns.blocking import create_blocking_resolver
+from mtaq.mailauth.lookup import run_dns_steps
 from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery, DnsStatus
-from mtaq.smtp.grammar import parse_domain
+from mtaq.smtp.grammar import parse_domain, to_a_label_domain
 from mtaq.state.patterns import covering_domains
 from mtaq.state.rules.dkim import DkimKey
 
@@ -69,6 +71,7 @@ class DomainChecks:
             checks |= {
                 "Feedback MX": feedback_checks._check_feedback_mx(),
                 "Feedback SPF": feedback_checks._check_spf(),
+                "Alignment": self._check_alignment(feedback_checks.domain),
             }
         results = await asyncio.gather(*checks.values())
         return [(topic, finding) for topic, findings in zip(checks, results, strict=True) for finding in findings]
@@ -109,6 +112,30 @@ class DomainChecks:
         if {name.lower() for name in own_names}.isdisjoint(host.lower() for host in hosts):
             return [Finding(WARNING, f"{self.domain}: check that {', '.join(hosts)} is mtaq, or passes mail to it")]
         return [Finding(OK, f"{self.domain}: {', '.join(hosts)}")]
+
+    async def _check_alignment(self, feedback_domain: str) -> list[Finding]:
+        """Report whether the domain's mail can have a return path in *feedback_domain* and still pass DMARC."""
+        author_patterns = covering_domains(parse_domain(self.domain))
+        signing_domains = [
+            to_a_label_domain(key.domain)
+            for key in self.keys
+            if not (key.is_expired(self.now) or set(key.signs).isdisjoint(author_patterns))
+            and (key.starts_at is None or key.starts_at <= self.now)
+        ]
+        steps = find_alignment(
+            self.domain, sender_domain=self.domain, new_domain=feedback_domain, signing_domains=signing_domains
+        )
+        alignment = await run_dns_steps(steps, self.lookup)
+        if alignment == "lost":
+            text = (
+                f"neither {feedback_domain} nor a stored DKIM key is aligned for DMARC, so mail keeps its own return "
+                f"path and mtaq misses its late bounces; add a key with `mtaq dkim generate {self.domain} SELECTOR`"
+            )
+            return [Finding(WARNING, text)]
+        if alignment == "unknown":
+            return [Finding(WARNING, "DNS lookup failed; until DMARC alignment is known, mail keeps its return path")]
+        reasons = {"dkim": "a DKIM key is aligned for DMARC", "spf": f"{feedback_domain} is aligned for DMARC"}
+        return [Finding(OK, f"{reasons.get(alignment, 'no DMARC policy applies')}, so return paths can be signed")]
 
     async def _check_spf(self) -> list[Finding]:
         answer = await self.lookup(DnsQuery(self.domain, "TXT"))

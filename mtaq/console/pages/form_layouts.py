@@ -92,6 +92,7 @@ FORM_LAYOUTS = {
             FieldLabel("lmtp", "LMTP server or socket, instead of smarthosts", "none"),
             FieldLabel("fallback", "Fallback route", "none"),
             FieldLabel("replace_sender", "Replace the sender with", "unchanged"),
+            FieldLabel("signed_return_path", "The smarthost accepts signed return paths"),
             FieldLabel("oauth2_tenant", "Microsoft 365 tenant"), FieldLabel("oauth2_client_id", "OAuth2 client ID"),
             FieldLabel("oauth2_client_secret", "OAuth2 client secret"),
             FieldLabel("oauth2_refresh_token", "OAuth2 refresh token"),

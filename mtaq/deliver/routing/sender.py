@@ -1,4 +1,4 @@
-"""Replace the sender for smarthosts that only accept mail from their own account's address."""
+"""The sender on routes whose smarthost may accept only its own account's addresses."""
 
 from __future__ import annotations
 
@@ -24,8 +24,15 @@ _DISPLAY_NAME = re.compile(rb'\s*+((?>(?:"(?:[^"\\]|\\.)*+"|\([^()\\]*+\)|[^"(<,
 
 
 def is_sender_fixed(route: Route, rule: RouteRule | None) -> bool:
-    """Return whether a route must not get a return path at ``feedback-address``. Providers check or replace it."""
-    if route.provider is not None or route.is_lmtp or (rule is not None and rule.replace_sender is not None):
+    """Return whether a route must not get a return path at ``feedback-address``.
+
+    Providers check or replace the envelope sender, and any smarthost may tie it to the login.
+    """
+    if route.is_lmtp or (rule is not None and rule.replace_sender is not None):
+        return True
+    if rule is not None and rule.signed_return_path:
+        return False
+    if route.provider is not None or route.credentials is not None:
         return True
     # Compare only the domain, because a provider has other hosts too, such as one per region.
     domains = (".".join(provider.host.split(".")[-2:]) for provider in load_smarthost_providers().values())

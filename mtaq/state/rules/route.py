@@ -173,6 +173,11 @@ class RouteRule(Rule):
         "--replace-sender", "ADDRESS", lambda text: str(mailbox(text)),
         "use this envelope sender and From: address, keeping the original in Reply-To:", default=None,
     )  # fmt: skip
+    signed_return_path: bool = cli_field(
+        "--signed-return-path", "", None,
+        "use return paths at feedback-address despite a login or provider; the smarthost must accept them",
+        action="store_true", default=False,
+    )  # fmt: skip
     fallback: str | None = cli_field(
         "--fallback",
         "ROUTE",
@@ -204,6 +209,11 @@ class RouteRule(Rule):
         if self.fallback == self.name:
             raise ValueError("a route cannot be its own fallback")
         LoginSettings.read_from(self).resolve("--")
+
+    def check_usable(self) -> None:
+        """See ``Rule``."""
+        if self.signed_return_path and (self.lmtp is not None or self.replace_sender is not None):
+            raise ValueError("--signed-return-path cannot be combined with --lmtp or --replace-sender")
 
     def _compute_id(self) -> str:
         return self.name
@@ -258,7 +268,7 @@ def default_route(options: DeliverOptions) -> RouteRule:
     values: dict[str, Any] = {"direct": True}
     if options.smarthost is not None:
         addresses = parse_smarthosts(options.smarthost)[:MAX_HOSTS]
-        names = (*LoginSettings.__slots__, "security", "replace_sender", "fallback")
+        names = (*LoginSettings.__slots__, "security", "replace_sender", "signed_return_path", "fallback")
         values = {name: getattr(options, f"smarthost_{name}") for name in names}
         values["hosts"] = tuple(
             str(address._replace(port=address.port or options.smarthost_port)) for address in addresses
@@ -349,7 +359,7 @@ def _format_row(route: RouteRule) -> Row:
         "provider": route.provider,
         "security": "verified" if uses_oauth2 else route.tls_level,
         "login": f"{route.username} (OAuth2)" if uses_oauth2 else route.username,
-        "sender": route.replace_sender,
+        "sender": route.replace_sender or ("signed return path" if route.signed_return_path else None),
         "fallback": route.fallback,
     }
 

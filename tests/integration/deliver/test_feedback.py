@@ -15,7 +15,6 @@ import subprocess
 import sys
 from datetime import timedelta
 from pathlib import Path
-from types import SimpleNamespace
 
 import dkim
 import httpx
@@ -33,21 +32,27 @@ from tests.support import compose
 from tests.support.amqp_publisher import publish_without_ids
 from tests.support.console import console_stack
 from tests.support.dns_server import DnsServer
+from tests.support.dns_thread import running_dns
 from tests.support.guide import blocks, section
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
+from tests.support.untrusted_client import UNTRUSTED_IP, untrusted_client
 from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.slow
 
 RECIPE = section("feedback.md", "Setup in Docker")
 ADDRESS = "bounces@feedback.example.org"
+#: The container's port for reports from the Internet.
+PUBLIC_PORT = "2025"
 RESULT_SCHEMA = json.loads((ROOT / "docs/schema/result.json").read_text())
 SITECUSTOMIZE = f"""
 import sys
 
 if "deliver" in sys.orig_argv:
+    import mtaq.deliver.alignment
     import mtaq.feedback.service
 
+    mtaq.deliver.alignment.LOOKUP_TIMEOUT_S = {MAX_WAIT_S}
     mtaq.feedback.service.RECORD_TIMEOUT_S = {MAX_WAIT_S}
 """
 
@@ -62,18 +67,22 @@ def _long_record_timeout(tmp_path_factory):
         yield
 
 
-def recipe_options():
-    options = dict(line.split(": ") for line in blocks(RECIPE)[0].splitlines())
-    return options | {"unsubscribe-port": free_port()}
+def recipe_options(port, public_port):
+    """Return the recipe's options, for a relay that trusts only 127.0.0.1."""
+    options = dict(line.split(": ") for line in blocks(RECIPE)[0].replace(PUBLIC_PORT, str(public_port)).splitlines())
+    return options | {"unsubscribe-port": free_port(), "smtp-port": f"{port},{public_port}", "smtp-range": "127.0.0.1"}
 
 
 @pytest.fixture(scope="module")
 def operator(tmp_path_factory):
-    options = recipe_options() | {"rabbitmq_reports": "reports", "rabbitmq_local": "local", "rabbitmq_dsn": "outbox"}
+    port, public_port = free_port(), free_port()
+    options = recipe_options(port, public_port)
+    options |= {"rabbitmq_reports": "reports", "rabbitmq_local": "local", "rabbitmq_dsn": "outbox"}
     with (
         console_stack(tmp_path_factory.mktemp("feedback"), **options) as relay,
         httpx.Client(base_url=relay.url, timeout=60, trust_env=False) as http,
     ):
+        relay.relay.port, relay.relay.public_port = port, public_port
         yield Operator(relay, http)
 
 
@@ -124,8 +133,14 @@ def microsoft_complaint(original):
 
 
 def report_to(relay, address, content, sender=""):
-    with smtplib.SMTP("127.0.0.1", relay.port, timeout=60) as client:
+    """Send mail to the relay's public port, from a client that cannot relay."""
+    with untrusted_client(relay.public_port) as client:
         client.sendmail(sender, [address], content)
+
+
+def submit(port, recipient, content):
+    with smtplib.SMTP("127.0.0.1", port, timeout=60) as client:
+        client.sendmail("ada@example.org", [recipient], content)
 
 
 def run(relay, *arguments):
@@ -140,8 +155,7 @@ def peek(relay, queue):
 
 
 def feedback_results(relay, recipient):
-    results = [result for result in peek(relay, "results") if "feedback" in result["results"][-1]]
-    return [result for result in results if result["recipient"] == recipient]
+    return [result for result in peek(relay, "feedback") if result["recipient"] == recipient]
 
 
 def suppressed(operator):
@@ -195,6 +209,22 @@ def test_late_bounce_is_traced_published_suppressed_and_forwarded_to_sender_once
     assert operator.console_stack.arrivals("ada@example.com") == 2
     metrics = httpx.get(f"http://127.0.0.1:{relay.metrics_port}/metrics", trust_env=False).text
     assert 'mtaq_feedback_total{type="bounce"} 1.0' in metrics
+
+
+def test_untrusted_client_reaches_only_the_public_port_and_postmaster_once_it_is_local(operator):
+    relay = operator.console_stack.relay
+    with pytest.raises(smtplib.SMTPConnectError):
+        smtplib.SMTP("127.0.0.1", relay.port, timeout=60, source_address=(UNTRUSTED_IP, 0))
+    command = re.search(r"`mtaq (local add .*?)`", RECIPE)[1].split()
+
+    def ask():
+        with untrusted_client(relay.public_port) as client:
+            client.mail("")
+            return {client.rcpt(address)[0] for address in command[2:]}
+
+    assert ask() == {550}
+    operator.run(*command)
+    wait_until(lambda: ask() == {250}, "postmaster to be local")
 
 
 def test_reports_with_forged_feedback_tokens_cause_no_suppression_or_result(operator):
@@ -337,6 +367,7 @@ def test_result_masks_return_path_that_the_server_quotes(tmp_path, reply):
         rabbitmq_results="results",
     )  # fmt: skip
     with contextlib.ExitStack() as stack:
+        relay.options["dns-nameserver"] = f"127.0.0.1:{stack.enter_context(running_dns({})).port}"
         server = Controller(handler, hostname="127.0.0.1", port=port, ready_timeout=MAX_WAIT_S)
         server.start()
         stack.callback(server.stop)
@@ -366,14 +397,17 @@ def test_guide_forwarding_script_sends_mail_with_feedback_return_path(operator):
     operator.post("local-addresses", pattern="info@example.org")
     script = blocks(section("feedback.md", "Forwarding mail"), "python")[0]
     environment = {"MTAQ_RABBITMQ_ADDRESS": operator.console_stack.address}
+
+    def is_accepted():
+        with contextlib.suppress(smtplib.SMTPRecipientsRefused):
+            content = "From: eve@example.net\n\nHello\n"
+            report_to(operator.console_stack.relay, "info@example.org", content, sender="eve@example.net")
+            return True
+
     with subprocess.Popen([sys.executable, "-c", script], cwd=ROOT, env=environment) as process:
         try:
-            wait_until(
-                lambda: (
-                    operator.console_stack.send("info@example.org") or operator.console_stack.arrived("ann@example.com")
-                ),
-                "mail",
-            )
+            wait_until(is_accepted, "the address to be local")
+            wait_until(lambda: operator.console_stack.arrived("ann@example.com"), "mail")
         finally:
             process.terminate()
     assert receive(operator.console_stack.sink, "ann@example.com")[0].endswith("@feedback.example.org")
@@ -396,14 +430,37 @@ async def run_check(project, service, arguments):
         return (await asyncio.to_thread(project.exec, service, command, check=False)).stdout
 
 
+class RecipeProject(Project):
+    """The Compose project with the recipe's second port. It trusts only 127.0.0.1."""
+
+    def __init__(self, directory, dns_port):
+        super().__init__(directory)
+        self.public_port, self.dns_port = free_port(), dns_port
+
+    def environment(self, container):
+        return super().environment(container) | {
+            "MTAQ_SMTP_PORT": f"{self.smtp_port},{self.public_port}",
+            "MTAQ_SMTP_RANGE": "127.0.0.1",
+            "MTAQ_DNS_NAMESERVER": f"127.0.0.1:{self.dns_port}",
+        }
+
+
+@pytest.fixture
+def dns_port():
+    with running_dns({"_dmarc.example.org": {"TXT": ["v=DMARC1; p=reject"]}}) as server:
+        yield server.port
+
+
 @pytest.mark.extended
-def test_guide_docker_recipe_handles_unsubscribe_complaint_and_bounce_of_stored_mail(tmp_path):
+def test_guide_docker_recipe_handles_unsubscribe_complaint_and_bounce_of_stored_mail(tmp_path, dns_port):
     """The proxy does not run: the test sends its requests to the proxy's target."""
     override = tmp_path / "docker-compose.override.yml"
     override.write_text(blocks(RECIPE, "yaml")[0])
     services = compose.load(ROOT / "docker-compose.yml", override)["services"]
     service, container_port = services["unsubscribe-proxy"]["command"].split()[-1].split(":")
-    project, port, options = Project(tmp_path), free_port(), blocks(RECIPE)[0]
+    assert f"25:{PUBLIC_PORT}" in services["receive"]["ports"]
+    project, port = RecipeProject(tmp_path, dns_port), free_port()
+    options = blocks(RECIPE)[0].replace(PUBLIC_PORT, str(project.public_port))
     assert (services[service]["command"], f"0.0.0.0:{container_port}" in options) == (["receive"], True)
     with (tmp_path / "docker/mtaq.conf").open("a") as config:
         config.write(options.replace(f"0.0.0.0:{container_port}", f"127.0.0.1:{port}"))
@@ -411,23 +468,23 @@ def test_guide_docker_recipe_handles_unsubscribe_complaint_and_bounce_of_stored_
     assert up == "docker compose up --detach --force-recreate"
     try:
         project.up()
+        assert project.exec("receive", "config check").stderr == ""
         output = asyncio.run(run_check(project, *re.fullmatch(r"docker compose exec (\w+) mtaq (.*)", check).groups()))
         assert set(re.findall(r"(\S) Feedback (\w+)", output)) == {("✓", "MX"), ("✓", "SPF")}, output
 
-        smtp = SimpleNamespace(port=project.smtp_port)
         stored_mail = "x-mq-list: news\nSubject: large\n\n" + ("x" * 76 + "\n") * 20_000
-        report_to(smtp, "ann@example.com", stored_mail, sender="ada@example.org")
+        submit(project.smtp_port, "ann@example.com", stored_mail)
         content = project.wait_for_mail("Subject: large")
         mail = email.message_from_bytes(content)
         url = mail["List-Unsubscribe"].strip("<>").replace("https://feedback.example.org", f"http://127.0.0.1:{port}")
         httpx.post(url, timeout=60, trust_env=False).raise_for_status()
-        report_to(smtp, ADDRESS, redacted_arf(content))
-        report_to(smtp, ADDRESS.replace("@", f"+{mail['X-Mtaq-Feedback']}@"), dsn("ann@example.com", content))
+        report_to(project, ADDRESS, redacted_arf(content))
+        report_to(project, ADDRESS.replace("@", f"+{mail['X-Mtaq-Feedback']}@"), dsn("ann@example.com", content))
 
         project.wait_for_mail("report-type=delivery-status")
-        lines = project.exec("console", "queue peek results --json").stdout.splitlines()
-        types = [json.loads(line)["message"]["results"][0].get("feedback") for line in lines]
-        assert list(filter(None, types)) == ["unsubscribe", "complaint", "bounce"]
+        lines = project.exec("console", "queue peek feedback --json").stdout.splitlines()
+        types = [json.loads(line)["message"]["results"][0]["feedback"] for line in lines]
+        assert types == ["unsubscribe", "complaint", "bounce"]
         suppressions = project.exec("console", "suppress list").stdout
         assert (suppressions.count("ann@example.com"), "list:news" in suppressions) == (2, True)
     finally:
@@ -443,12 +500,14 @@ def test_bounce_without_feedback_token_is_linked_to_original_message_by_another_
     sender = Relay(
         tmp_path / "a", address, command="deliver", smarthost="127.0.0.1", smarthost_port=sink.port, **options
     )
-    receiver = Relay(tmp_path / "b", address, command="receive", server_id="b", **options)
+    receiver = Relay(tmp_path / "b", address, command="receive", server_id="b", smtp_relay="none", **options)
+    receiver.public_port = receiver.port
     mail = {"envelope": "ada@example.org", "recipient": "ann@example.com", "message-id": "order-1", "tags": ["t"]}
     mail |= {"mime": "Message-ID: <1@example.org>\r\n\r\nx\r\n", "pin": "hunter2"}
     with contextlib.ExitStack() as stack:
-        start(stack, sink, sender, receiver)
+        receiver.write_configuration()
         run(receiver, "local", "add", "ada@example.org")
+        start(stack, sink, sender, receiver)
         with connect(address) as queues:
             queues.publish("outbox", mail | {"nextattempt": {"time": format_time(utc_now() + timedelta(seconds=2))}})
         report = dsn("ann@example.com", receive(sink, "ann@example.com")[1])
@@ -468,15 +527,20 @@ def test_bounce_without_feedback_token_is_linked_to_original_message_by_another_
 
 @pytest.mark.peers("postfix")
 @pytest.mark.skipif(not can_run_postfix(), reason="Postfix needs root")
-def test_postfix_bounce_received_by_another_host_is_linked_to_original_message(public_path, postgresql, rabbitmq):
+def test_postfix_bounce_received_by_another_host_is_linked_to_original_message(
+    public_path, postgresql, rabbitmq, dns_port
+):
     options = {
+        "dns_nameserver": f"127.0.0.1:{dns_port}",
         "feedback_address": ADDRESS,
         "database_address": postgresql.create_database(),
         "rabbitmq_results": "results",
     }
     for name in "ab":
         (public_path / name).mkdir()
-    other_host = Relay(public_path / "b", rabbitmq.address, command="receive", server_id="b", **options)
+    other_host = Relay(
+        public_path / "b", rabbitmq.address, command="receive", server_id="b", smtp_relay="none", **options
+    )
     settings = (
         "transport_maps = inline:{ { example.com = error:5.1.1 user unknown },"
         " { example.net = error:5.1.1 user unknown } }\n"
@@ -493,7 +557,7 @@ def test_postfix_bounce_received_by_another_host_is_linked_to_original_message(p
         postfix.start()
         stack.callback(postfix.stop)
         start(stack, other_host, sending_host)
-        report_to(sending_host, "smtp@example.com", mail["mime"], sender=mail["envelope"])
+        submit(sending_host.port, "smtp@example.com", mail["mime"])
         api_mail = mail | {"recipient": "api@example.com"}
         httpx.post(
             f"http://127.0.0.1:{www_port}/api/v1/inject", json=api_mail, timeout=60, trust_env=False

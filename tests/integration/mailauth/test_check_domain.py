@@ -194,3 +194,20 @@ async def test_check_domain_requires_mx_and_spf_records_for_feedback_domain(chec
     await check(zones, "example.test", "--ip", "192.0.2.10", "--feedback-address=bounces@feedback.example.test")
     output = capsys.readouterr().out
     assert [topic_lines(output, topic)[-1][0] for topic in ("Feedback MX", "Feedback SPF")] == [symbol, symbol]
+
+
+@pytest.mark.parametrize(
+    ("feedback_domain", "tags", "has_key", "symbol"),
+    [
+        ("feedback.example.test", "", False, "✓"),
+        ("feedback.example.test", "; aspf=s", False, "!"),
+        ("feedback.other.test", "", False, "!"),
+        ("feedback.other.test", "", True, "✓"),
+    ],
+)
+async def test_check_domain_reports_alignment_of_return_paths(check, capsys, feedback_domain, tags, has_key, symbol):
+    if has_key:
+        assert await check({}, "generate", "example.test", "s2", command="dkim") == exits.OK
+    zones = VALID_ZONES | {"_dmarc.example.test": {"TXT": [f"v=DMARC1; p=reject{tags}"]}}
+    await check(zones, "example.test", "--ip", "192.0.2.10", f"--feedback-address=bounces@{feedback_domain}")
+    assert [line[0] for line in topic_lines(capsys.readouterr().out, "Alignment")] == [symbol]
