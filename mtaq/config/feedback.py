@@ -52,7 +52,8 @@ class FeedbackOptions:
             "bounces and complaints can be verified. The domain's MX record must point to mtaq.")
     feedback_suppress: bool = option(
         parse_boolean, "false",
-        doc="Suppress the recipient after a verified complaint, or an immediate or verified late `bad-mailbox` bounce.")
+        doc="Suppress an external recipient of trusted mail: for 30 days after an unambiguous `bad-mailbox` bounce, "
+            "and for that list or sender domain after a verified complaint.")
     feedback_age: int = option(
         parse_whole_seconds, "2592000", unit="seconds",
         doc="How long the envelope, tags and custom properties of sent mail are kept for verifying reports.")

@@ -65,7 +65,7 @@ class AttemptResult:
         stale: Whether a reused connection failed before any content was sent.
         peer: ``None`` if no server was reached.
         is_local: Whether we generated the reply because the server's EHLO response ruled the message out.
-        suppress_dsn: Send no bounce, because another copy of the message was sent or it was cancelled.
+        suppress_dsn: Send no bounce, because the message is a duplicate, was cancelled or is suppressed for its list.
         reason: The ``reason`` to log; empty for the default.
         site: The destination site; empty if the attempt ended before routing.
         changes: Message properties set by a response pattern; a ``None`` value removes a property.

@@ -23,6 +23,7 @@ from mtaq.deliver.cancellation import CANCELLED_DESCRIPTION
 from mtaq.deliver.classify import LAST_ERROR_SEPARATOR, id_seed
 from mtaq.deliver.delays.schedule import Schedule
 from mtaq.deliver.names import DeliveryNames
+from mtaq.feedback.tokens import mask_token
 from mtaq.mime.headers import body_start
 from mtaq.model.codec import encode_content
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
@@ -199,6 +200,8 @@ def build_dsn(message: OutboxMessage, outcome: Outcome, *, with_content: bool = 
         now=parse_time(outcome["result"]["time"]),
         max_return_bytes=MAX_RETURN_BYTES if with_content else 0,
     )
+    if "mask" in dsn_fields:  # a template may have put the recipient's unsubscribe link in the returned message
+        content = mask_token(content, dsn_fields["mask"])
     name, text = encode_content(content)
     properties: dict[str, Any] = {
         "message-id": dsn_fields["message-id"],

@@ -220,7 +220,7 @@ class DeliveryWorker:
         await self._broker_health.watch()
 
     async def _start_feedback(self) -> OutgoingFeedback:
-        service = FeedbackService(self._settings, self._broker, self._events, utc_now)
+        service = FeedbackService(self._settings, self._broker, self._events, utc_now, self._state)
         self._exit_stack.push_async_callback(service.close)
         self._reload_callbacks.append(partial(setattr, service, "settings"))
         await service.start()

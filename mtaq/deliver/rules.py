@@ -26,7 +26,7 @@ from mtaq.state.rules.pause import Pause, find_pause
 from mtaq.state.rules.response import find_response_pattern
 from mtaq.state.rules.rewrite import rewrite
 from mtaq.state.scopes import DeliveryPath
-from mtaq.state.suppressions import find_suppression
+from mtaq.state.suppressions import LIST_TAG_PREFIX, describe_for_sender, find_suppression
 from mtaq.telemetry.event_types import DELIVERY_FLOOD
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter
@@ -83,9 +83,17 @@ class DeliveryRules:
             list_name=message.properties.get("list"),
         )
         if suppression is not None:
-            text = suppression.reason or "the recipient is on the suppression list"
+            # A bounce would tell whoever posts to a list who has left it.
+            is_for_list = (suppression.tag or "").startswith(LIST_TAG_PREFIX)
             return AttemptResult(
-                state="suppression", result="error", code=550, status="5.7.1", description=text, final=True
+                state="suppression",
+                result="error",
+                code=550,
+                status="5.7.1",
+                description=describe_for_sender(suppression),
+                final=True,
+                suppress_dsn=is_for_list,
+                reason="suppressed for this list" if is_for_list else "",
             )
         forced_error = find_forced_error(self.rules, recipient, sender_domain=sender_domain, tags=message.tags)
         if forced_error is None:

@@ -58,6 +58,7 @@ from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.dns.resolver import Resolver
 from mtaq.feedback.outgoing import OutgoingFeedback
+from mtaq.feedback.records import Feedback
 from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.model.dns import DnsLookup
 from mtaq.model.errors import BadMessage, ClaimConflict
@@ -68,6 +69,7 @@ from mtaq.model.queue_message import URGENT_PRIORITY, QueueDelivery
 from mtaq.net.slots import ConnectionSlots
 from mtaq.state.refresh_tokens import RefreshTokenStore
 from mtaq.state.rule_set import LiveRules
+from mtaq.state.rules.route import LMTP_SITE_PREFIX, RouteRule
 from mtaq.telemetry.event_types import (
     CANCELLED,
     DELIVERY_BACKOFF,
@@ -361,8 +363,18 @@ class DeliveryService:
         if outcome["outcome"] == "deferred":
             await self._content_loader.offload(claimed_message.message, outcome)
         elif (feedback := self._resources.feedback) is not None and _is_bad_mailbox(result, outcome):
-            await feedback.suppress_bad_mailbox(claimed_message.message, result.description)
+            rejection = Feedback("bounce", result.description, result.code, result.status, "bad-mailbox")
+            is_lmtp, is_from_mx = result.site.startswith(LMTP_SITE_PREFIX), not self._is_smarthost_site(result.site)
+            feedback.handle_rejection(
+                claimed_message.message, rewritten_message, rejection, is_lmtp=is_lmtp, is_from_mx=is_from_mx
+            )
         return result, outcome
+
+    def _is_smarthost_site(self, site: str) -> bool:
+        """Return whether *site* has a host that any route uses as its smarthost."""
+        routes, hosts = self._resources.rules.tables.get("routes"), site.split(",")
+        rules: list[RouteRule] = [self._router.default_rule, *(routes.by_name.values() if routes is not None else ())]
+        return any(address.host in hosts for rule in rules for address in rule.addresses)
 
     async def _send(
         self, claim: Claim, started_at: float, schedule: Schedule, parking_state: ParkingState | None
@@ -482,6 +494,9 @@ class DeliveryService:
                 self._events.write(DELIVERY_UNCHANGED, message_id=message_id, copy_id=copy_id, reason=str(error))
         dsn = self._dsn_planner.plan(outcome, result, claimed_message.message, schedule, claimed_message.key, now)
         if dsn is not None:
+            feedback = self._resources.feedback
+            if feedback is not None and (link_start := feedback.find_link_start(claimed_message.message)):
+                dsn["mask"] = link_start
             outcome["notice"] = dsn
             outcome["result"]["notice"] = dsn["kind"]
         return outcome
@@ -588,7 +603,7 @@ class DeliveryService:
 
 def _is_bad_mailbox(result: AttemptResult, outcome: Outcome) -> bool:
     """Return whether a server has said for good that the recipient does not exist."""
-    is_permanent = result.has_remote_reply and (result.code or 0) >= 500
+    is_permanent = result.final and result.has_remote_reply and (result.code or 0) >= 500
     return is_permanent and outcome["result"].get("category") == "bad-mailbox"
 
 

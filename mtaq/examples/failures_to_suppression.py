@@ -1,6 +1,7 @@
 """Suppress hard-bounced recipients. Entries expire, because servers sometimes reject valid addresses by mistake.
 
-The script reads delivery results rather than inbound bounces, which can be forged.
+The script reads delivery results rather than inbound bounces, which can be forged. Unlike
+``feedback-suppress``, it cannot tell which recipients are local.
 """
 
 import argparse
@@ -11,17 +12,33 @@ import subprocess
 import sys
 
 from mtaq.client.sync import Message, address_from_environment, connect
+from mtaq.deliver.senders import is_trusted
+from mtaq.feedback.records import Feedback, SentMail, find_addresses, normalize_recipient
+from mtaq.feedback.suppress import decide_suppression
+from mtaq.model.times import utc_now
 
 
 def is_gone(message: Message) -> bool:
-    """Return whether delivery failed because the mailbox does not exist.
+    """Return whether delivery failed because the mailbox does not exist, by the rules of ``feedback-suppress``.
 
     Addresses that contain wildcard characters are excluded, because suppressing one would also suppress others.
     """
-    last_result = message["results"][-1]
+    last_result, recipient = message["results"][-1], message.recipient
     is_rejected = last_result.get("state") in ("rcptto", "data", "message") and last_result.get("code", 0) >= 500
-    is_unknown = is_rejected and last_result.get("category") == "bad-mailbox"
-    return is_unknown and "@" in message.recipient and not {"*", "?"} & set(message.recipient)
+    if not is_rejected or "@" not in recipient or {"*", "?"} & set(recipient):
+        return False
+    mail = SentMail(
+        message_id="",
+        copy_id="",
+        recipient=recipient,
+        address=normalize_recipient(recipient),
+        envelope=message.get("envelope") or "",
+        is_trusted=is_trusted(message),
+        has_own_smarthost=bool(message.get("smarthost")),
+    )
+    text, status, category = last_result.get("description", ""), last_result.get("status"), last_result.get("category")
+    bounce = Feedback("bounce", text, last_result["code"], status, category, tuple(find_addresses(text)))
+    return decide_suppression(mail, bounce, utc_now()) is not None
 
 
 def suppress(gone: list[Message], expires: str, config: list[str]) -> None:

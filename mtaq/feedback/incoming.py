@@ -17,7 +17,7 @@ import orjson
 from mtaq.feedback.classify import classify_report, list_reported_recipients
 from mtaq.feedback.records import SentMail
 from mtaq.feedback.service import FeedbackService
-from mtaq.feedback.tokens import HEADER_NAME, TOKEN_PATTERN, mask_return_paths, mask_token
+from mtaq.feedback.tokens import HEADER_NAME, TOKEN_PATTERN, UnsubscribeLink, mask_return_paths, mask_token
 from mtaq.mime.headers import body_start
 from mtaq.model.address import Address
 from mtaq.model.codec import encode_content
@@ -71,7 +71,7 @@ class IncomingFeedback:
         # The header stays in mail that the recipient sends on, so a DSN that only quotes it may be about someone else.
         if report and report.type == "dsn" and not is_returned and mail.address not in list_reported_recipients(report):
             return None
-        feedback = classify_report(report, mail.address)
+        feedback = classify_report(report, mail.address, content)
         feedback = feedback._replace(description=mask_return_paths(feedback.description))
         if feedback.category in RECIPIENT_CATEGORIES and not mail.is_trusted:  # scripts suppress for these categories
             feedback = feedback._replace(category="other")
@@ -94,11 +94,15 @@ class IncomingFeedback:
     def _build_forward(self, content: bytes, mail: SentMail, token: str) -> QueueMessage:
         """Return the message that passes a bounce or automatic reply on to the original sender.
 
-        The sender must not learn the token, or it could forge a complaint that suppresses the recipient for everyone.
+        The sender must learn neither the token, with which it could forge a bounce that suppresses the recipient for
+        everyone, nor the unsubscribe link, because it may be anyone who posted to a list.
         """
         if len(content) > MAX_FORWARDED_BYTES:
             content = content[: content.rfind(b"\n", 0, MAX_FORWARDED_BYTES) + 1]
         content = mask_token(content, token)
+        if mail.list_name:
+            link = UnsubscribeLink(mail.address, mail.list_name, mail.message_id, mail.copy_id)
+            content = mask_token(content, self._service.tokens.create_link(link))
         header_bytes = body_start(content)
         header, body = content[:header_bytes], content[header_bytes:]
         if re.search(rb"(?im)^dkim-signature:", header):  # masking breaks it, so the author's domain would fail DMARC

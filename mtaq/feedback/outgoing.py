@@ -7,24 +7,29 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-import orjson
-
-from mtaq.feedback.records import Feedback, SentMail, select_custom_properties
+from mtaq.feedback.records import (
+    MAX_LIST_NAME_BYTES,
+    Feedback,
+    SentMail,
+    extract_domain,
+    find_addresses,
+    normalize_recipient,
+    read_list_name,
+    select_custom_properties,
+)
 from mtaq.feedback.service import FeedbackService
-from mtaq.feedback.tokens import HEADER_NAME, UnsubscribeLink
+from mtaq.feedback.tokens import HEADER_NAME, TOKEN_LENGTH, UnsubscribeLink
 from mtaq.mime.edit import edit_headers
 from mtaq.mime.headers import header_end
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
+from mtaq.reports.categories import MAX_MATCH_CHARS
 from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.grammar import parse_mailbox
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.rewrite import RewriteResult, rewrite
-from mtaq.state.values import normalize_address
+from mtaq.telemetry.event_types import FEEDBACK_INVALID_LIST
 from mtaq.templating.render import add_link_variable
-
-#: With these limits, the link fits in a header line.
-MAX_LIST_NAME_BYTES, MAX_LINK_MESSAGE_ID_BYTES = 100, 100
 
 _UNSUBSCRIBE_HEADER = re.compile(rb"^list-unsubscribe[ \t]*:(.*(?:\n[ \t].*)*)", re.IGNORECASE | re.MULTILINE)
 _MAILTO_URI = re.compile(rb"<mailto:[!-;=?-~]{1,900}>", re.IGNORECASE)
@@ -50,15 +55,13 @@ class OutgoingFeedback:
         self._is_trusted = is_trusted
 
     def add_template_variable(self, message: OutboxMessage, default_message_id: str) -> OutboxMessage:
-        """Return a templated message with its unsubscribe link among the variables, if it has a list.
-
-        Raises:
-            BadMessage: The list's name is invalid.
-        """
+        """Return a templated message with its unsubscribe link among the variables, if it has a list."""
         link = self._build_link(message, message.message_id or default_message_id)
         return message if link is None else add_link_variable(message, link)
 
-    async def prepare(self, message: OutboxMessage, transaction: Transaction, *, keeps_sender: bool) -> Transaction:
+    async def prepare(
+        self, message: OutboxMessage, transaction: Transaction, *, keeps_sender: bool, is_lmtp: bool = False
+    ) -> Transaction:
         """Return the transaction with its feedback headers and return path. Call this before DKIM signing.
 
         If the copy cannot be recorded, it keeps its own return path, so that its sender gets any late bounce.
@@ -66,18 +69,18 @@ class OutgoingFeedback:
         Args:
             message: The outbox message, before any rewrite rule.
             keeps_sender: Whether the route dictates the envelope sender.
-
-        Raises:
-            BadMessage: The list's name is invalid.
+            is_lmtp: Whether the route leads to our own mailboxes.
         """
         link, feedback_address = self._build_link(message, message.message_id), self._options.feedback_address
         if link is not None:
             transaction = replace(transaction, content=_add_unsubscribe_headers(transaction.content, link), copies=1)
+        elif self._options.unsubscribe_url and self._find_property(message, "list") is not None:
+            self._service.events.write(FEEDBACK_INVALID_LIST, message_id=message.message_id, copy_id=message.copy_id)
         if not message.envelope or _is_false(self._find_property(message, "feedback")):
             feedback_address = None
         if link is None and feedback_address is None:
             return transaction
-        mail = self._describe(message)
+        mail = self._describe(message, self._rewrite(message), is_lmtp=is_lmtp)
         token = self._service.tokens.create(mail.copy_id, mail.address)
         if not await self._service.record(token, mail) or feedback_address is None:
             return transaction
@@ -87,18 +90,30 @@ class OutgoingFeedback:
         content = f"{HEADER_NAME}: {token}\r\n".encode() + transaction.content
         return replace(transaction, reverse_path=sender, content=content, copies=1)
 
-    async def suppress_bad_mailbox(self, message: OutboxMessage, reply: str) -> None:
-        """Suppress the recipient of a message that was rejected with *reply*, if ``feedback-suppress`` is on."""
-        if self._options.feedback_suppress:
-            self._service.suppress_in_background(self._describe(message), Feedback("bounce", reply))
+    def handle_rejection(
+        self, message: OutboxMessage, sent: OutboxMessage, rejection: Feedback, *, is_lmtp: bool, is_from_mx: bool
+    ) -> None:
+        """Suppress the recipient of a permanently rejected message, if ``decide_suppression`` says so.
 
-    def _describe(self, message: OutboxMessage) -> SentMail:
+        Args:
+            sent: The *message* after the rewrite rules of the attempt, which may have changed since.
+        """
+        rejection = rejection._replace(addresses=tuple(find_addresses(rejection.description[:MAX_MATCH_CHARS])))
+        mail = self._describe(message, sent, is_lmtp=is_lmtp)
+        self._service.suppress_in_background(mail, rejection, is_from_mx=is_from_mx)
+
+    def find_link_start(self, message: OutboxMessage) -> str | None:
+        """Return what ``mask_token`` needs to mask a message's unsubscribe link, if its template had one."""
+        link = None if message.template is None else self._build_link(message, message.message_id)
+        return None if link is None else link.rpartition("/")[2][:TOKEN_LENGTH]
+
+    def _describe(self, message: OutboxMessage, sent: RewriteResult | OutboxMessage, *, is_lmtp: bool) -> SentMail:
         settings, properties = self._service.settings, message.properties
         return SentMail(
             message_id=message.message_id,
             copy_id=message.copy_id,
             recipient=message.recipient,
-            address=self._find_address(message),
+            address=normalize_recipient(sent.recipient),
             envelope=message.envelope,
             attempt=message.attempts + 1,
             tags=list(message.tags),
@@ -107,15 +122,11 @@ class OutgoingFeedback:
             dsn_queue=message.queues.get("dsn", settings.dsn_queue if self._may_bounce(properties) else None),
             notify=list(message.dsn.notify or settings.deliver.dsn_notify),
             is_trusted=self._is_trusted(properties),
+            is_local=is_lmtp,
+            has_own_smarthost=message.smarthost is not None,
+            sender_domain=extract_domain(sent.envelope),
+            list_name=read_list_name(self._find_property(message, "list")),
         )
-
-    def _find_address(self, message: OutboxMessage) -> str:
-        """Return the address that the suppression list is checked for."""
-        recipient = self._rewrite(message).recipient
-        try:
-            return normalize_address(parse_mailbox(recipient, strict=False, smtputf8=True))
-        except ValueError:  # the attempt will fail
-            return recipient
 
     def _find_property(self, message: OutboxMessage, name: str) -> Any:
         """Return a property as the rewrite rules leave it, which is what the suppression list is checked for."""
@@ -125,19 +136,17 @@ class OutgoingFeedback:
         return rewrite(self._rules, message.envelope, message.recipient, tags=message.tags) or message
 
     def _build_link(self, message: OutboxMessage, message_id: str) -> str | None:
-        url, list_name = self._options.unsubscribe_url, self._find_property(message, "list")
-        if url is None or list_name is None:
+        url, list_name = self._options.unsubscribe_url, read_list_name(self._find_property(message, "list"))
+        if url is None or not list_name:
             return None
-        check_list_name(list_name)
-        if len(orjson.dumps(message_id)) > MAX_LINK_MESSAGE_ID_BYTES:
-            message_id = ""
-        subscription = UnsubscribeLink(self._find_address(message), list_name, message_id, message.copy_id)
-        return f"{url}/{self._service.tokens.encrypt('link', [*subscription])}"
+        address = normalize_recipient(self._rewrite(message).recipient)
+        link = UnsubscribeLink(address, list_name, message_id, message.copy_id)
+        return f"{url}/{self._service.tokens.create_link(link)}"
 
 
 def check_list_name(name: object) -> None:
-    """Raise ``BadMessage`` unless *name* is valid as the ``list`` property."""
-    if not (isinstance(name, str) and name.isprintable() and 0 < len(name.encode()) <= MAX_LIST_NAME_BYTES):
+    """Raise ``BadMessage`` if the ``list`` property is a string but not a valid name. Other types are custom data."""
+    if isinstance(name, str) and not read_list_name(name):
         raise BadMessage(f"list: expected a name of 1 to {MAX_LIST_NAME_BYTES} bytes without control characters")
 
 

@@ -20,14 +20,17 @@ from mtaq.broker.port import Broker
 from mtaq.broker.setup import declare_named_queue
 from mtaq.config import Settings
 from mtaq.feedback.records import RESULT_TYPES, Feedback, SentMail, build_result
+from mtaq.feedback.suppress import decide_suppression
 from mtaq.feedback.tokens import Tokens
+from mtaq.model.address import Address
 from mtaq.model.errors import BrokerError, TopologyMismatch, UnconfirmedPublish
 from mtaq.model.queue_message import QueueMessage
 from mtaq.state.blocking import run_in_thread
 from mtaq.state.database import StateUnavailable
 from mtaq.state.feedback_store import FeedbackStore
 from mtaq.state.patterns import recipient_pattern_kind
-from mtaq.state.suppressions import Suppression
+from mtaq.state.state import State
+from mtaq.state.suppressions import Suppression, format_feedback_reason
 from mtaq.telemetry.event_types import (
     FEEDBACK_BOUNCE,
     FEEDBACK_COMPLAINT,
@@ -75,8 +78,17 @@ class FeedbackService:
 
     tokens: Tokens
 
-    def __init__(self, settings: Settings, broker: Broker, events: EventLog, clock: Callable[[], datetime]) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        broker: Broker,
+        events: EventLog,
+        clock: Callable[[], datetime],
+        state: State | None = None,
+    ) -> None:
+        """Create a service; *state* has the local addresses."""
         self.settings = settings
+        self._state = state
         self.events = events
         self.clock = clock
         self._broker = broker
@@ -139,35 +151,40 @@ class FeedbackService:
     async def find(self, token: str) -> SentMail | None:
         """Return the copy that has *token*, or ``None`` if its record has expired."""
         value = await self._call(lambda store: store.get(token, self._now_s()))
-        if value is None:
-            return None
-        fields = SentMail.__dataclass_fields__  # a newer version may have stored more
-        return SentMail(**{name: field for name, field in orjson.loads(value).items() if name in fields})
+        return None if value is None else SentMail.from_json(value)
 
-    async def suppress(self, mail: SentMail, feedback: Feedback, *, tag: str | None = None) -> bool:
-        """Suppress a copy's recipient; return false if the address would be mistaken for a wildcard."""
+    async def suppress(self, mail: SentMail, feedback: Feedback, suppression: Suppression) -> bool:
+        """Add a suppression because of *feedback*; return false if the address would be mistaken for a wildcard."""
         if recipient_pattern_kind(mail.address) == "wildcard":
             return False
-        text = " ".join(f"{feedback.type} of {mail.copy_id}: {feedback.description}".split())
-        reason, now = "".join(filter(str.isprintable, text))[:MAX_REASON_CHARS], self.clock()
-        suppression = Suppression(pattern=mail.address, tag=tag, reason=reason, created_at=now)
-        if await self._call(lambda store: store.suppress(suppression, now)):
-            fields: Fields = {**_build_log_fields(mail), "reason": reason}
+        reason, now = format_feedback_reason(feedback.type, mail.copy_id, feedback.description), self.clock()
+        entry = replace(suppression, reason=reason[:MAX_REASON_CHARS], created_at=now)
+        if await self._call(lambda store: store.suppress(entry, now)):
+            fields: Fields = {**_build_log_fields(mail), "reason": entry.reason}
             self.events.write(FEEDBACK_SUPPRESSED, **fields)
         return True
 
-    def suppress_in_background(self, mail: SentMail, feedback: Feedback) -> None:
-        """Like ``suppress``, but return at once, and keep trying during an outage."""
+    def suppress_in_background(self, mail: SentMail, feedback: Feedback, *, is_from_mx: bool) -> None:
+        """Act on a rejection as ``decide_suppression`` says. Return at once, and keep trying during an outage."""
 
-        async def suppress() -> bool:
+        async def suppress(suppression: Suppression) -> bool:
             async with self._suppress_lock:  # one at a time, so that records do not queue behind a burst
                 while True:
                     with contextlib.suppress(StateUnavailable):
-                        return await self.suppress(mail, feedback)
+                        return await self.suppress(mail, feedback, suppression)
                     await asyncio.sleep(SUPPRESS_RETRY_S)
 
-        if len(self._tasks) < MAX_PENDING_SUPPRESSIONS:
-            self._tasks.start(suppress())
+        suppression = self._decide_suppression(mail, feedback, is_from_mx=is_from_mx)
+        if suppression is not None and len(self._tasks) < MAX_PENDING_SUPPRESSIONS:
+            self._tasks.start(suppress(suppression))
+
+    def _decide_suppression(self, mail: SentMail, feedback: Feedback, *, is_from_mx: bool) -> Suppression | None:
+        if not self.settings.feedback.feedback_suppress:
+            return None
+        local_part, _, domain = mail.address.rpartition("@")
+        if self._state and (self._state.is_local_domain(domain) or self._state.is_local(Address(local_part, domain))):
+            mail = replace(mail, is_local=True)
+        return decide_suppression(mail, feedback, self.clock(), is_from_mx=is_from_mx)
 
     async def handle(self, token: str, mail: SentMail, feedback: Feedback) -> bool:
         """Act on verified feedback, unless this copy has had feedback of the type before; return whether it was new.
@@ -177,10 +194,8 @@ class FeedbackService:
         """
         async with self._once(f"{token} {feedback.type}") as is_new:
             if is_new:
-                is_suppressible = feedback.category == "bad-mailbox" or feedback.type == "complaint"
-                # A complaint about forwarded mail is not about us.
-                if is_suppressible and mail.is_trusted and self.settings.feedback.feedback_suppress:
-                    await self.suppress(mail, feedback)
+                if (suppression := self._decide_suppression(mail, feedback, is_from_mx=False)) is not None:
+                    await self.suppress(mail, feedback, suppression)
                 for queue, message in self._build_results(mail, feedback):
                     await self._publish(queue, message)
                 self._log(mail, feedback)

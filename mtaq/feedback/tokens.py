@@ -20,11 +20,16 @@ from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 HEADER_NAME = "X-Mtaq-Feedback"
 #: In base32 characters: 100 and 80 bits.
 _DIGEST_LENGTH, _SIGNATURE_LENGTH = 20, 16
-TOKEN_PATTERN = f"[a-z2-7]{{{_DIGEST_LENGTH + _SIGNATURE_LENGTH}}}"
+TOKEN_LENGTH = _DIGEST_LENGTH + _SIGNATURE_LENGTH
+TOKEN_PATTERN = f"[a-z2-7]{{{TOKEN_LENGTH}}}"
 
 Purpose = Literal["link", "properties"]
 
-_LINE_BREAK = r"(?:=?\r?\n[ \t]*+)?"
+#: With this limit, an unsubscribe link fits in a header line.
+MAX_LINK_MESSAGE_ID_BYTES = 100
+
+#: A plain or quoted-printable line break, or the gap between two encoded words (RFC 2047).
+_LINE_BREAK = r"(?:=?\r?\n[ \t]*+|\?=\s*+=\?[\w-]{1,20}\?[bq]\?)?"
 _RETURN_PATH_TOKEN = re.compile(rf"(?<=\+){TOKEN_PATTERN}(?=@)", re.IGNORECASE)
 _is_token = re.compile(TOKEN_PATTERN).fullmatch
 
@@ -55,6 +60,12 @@ class Tokens:
         signature = self._sign(f"token {token[:_DIGEST_LENGTH]}")[:_SIGNATURE_LENGTH]
         return _is_token(token) is not None and hmac.compare_digest(signature, token[_DIGEST_LENGTH:])
 
+    def create_link(self, link: UnsubscribeLink) -> str:
+        """Return the token of an unsubscribe link, which is the same for every attempt."""
+        if len(orjson.dumps(link.message_id)) > MAX_LINK_MESSAGE_ID_BYTES:
+            link = link._replace(message_id="")
+        return self.encrypt("link", [*link])
+
     def encrypt(self, purpose: Purpose, value: object) -> str:
         """Return a JSON value as URL-safe text."""
         return _encode_base64(self._cipher.encrypt(orjson.dumps(value), [purpose.encode()]))
@@ -77,16 +88,21 @@ class Tokens:
 
 def mask_return_paths(text: str) -> str:
     """Overwrite the tokens of signed return paths in SMTP commands and replies, which a sender may be shown."""
-    return _RETURN_PATH_TOKEN.sub("x" * (_DIGEST_LENGTH + _SIGNATURE_LENGTH), text)
+    return _RETURN_PATH_TOKEN.sub("x" * TOKEN_LENGTH, text)
 
 
 def mask_token(content: bytes, token: str) -> bytes:
-    """Overwrite most of each occurrence of a mail token, even if it is wrapped, quoted-printable or base64."""
+    """Overwrite most of each occurrence of a mail token, even if it is wrapped, quoted-printable or base64.
+
+    A link token loses its start, without which it cannot be decrypted.
+    """
+    token = token[:TOKEN_LENGTH]
     masks = {token: "x" * len(token)}
     for text, start in product((token, token.upper()), range(3)):  # base64 has three alignments
         masks[base64.b64encode(text[start : start + 33].encode()).decode()] = base64.b64encode(b"x" * 33).decode()
     for text, mask in masks.items():
-        content = re.sub(_LINE_BREAK.join(map(re.escape, text)).encode(), mask.encode(), content, flags=re.IGNORECASE)
+        pattern = _LINE_BREAK.join(char if char.isalnum() else f"(?:{re.escape(char)}|={ord(char):X})" for char in text)
+        content = re.sub(pattern.encode(), mask.encode(), content, flags=re.IGNORECASE)
     return content
 
 

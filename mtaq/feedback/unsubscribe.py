@@ -13,7 +13,7 @@ from mtaq.model.errors import BrokerError
 from mtaq.net.counters import CountTable, uptime_s
 from mtaq.net.http_server import ServerResponse
 from mtaq.state.database import StateUnavailable
-from mtaq.state.suppressions import format_list_tag
+from mtaq.state.suppressions import Suppression, format_list_tag
 
 #: Requests per minute. A client limit for valid links would block providers and everyone behind the proxy.
 MAX_REQUESTS_PER_LINK, MAX_INVALID_REQUESTS_PER_CLIENT = 30, 60
@@ -104,6 +104,7 @@ class UnsubscribeEndpoint:
             message_id=message_id, copy_id=copy_id, recipient=address, address=address, properties={"list": list_name}
         )
         feedback = Feedback("unsubscribe", f"unsubscribed from {list_name}")
-        is_suppressed = await self._service.suppress(mail, feedback, tag=format_list_tag(list_name))
+        suppression = Suppression(pattern=address, tag=format_list_tag(list_name))
+        is_suppressed = await self._service.suppress(mail, feedback, suppression)
         await self._service.handle(token, mail, feedback)
         return is_suppressed

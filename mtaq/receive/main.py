@@ -99,7 +99,7 @@ class ReceiveWorker:
         )
         uses_store = settings.storage.storage_policy in ("in", "all")
         self._store = open_message_store(settings.storage) if uses_store else None
-        self._feedback = FeedbackService(settings, self._broker, events, utc_now)
+        self._feedback = FeedbackService(settings, self._broker, events, utc_now, self._state)
         self._http_server = HttpServer(UnsubscribeEndpoint(self._feedback, self._rates).handle)
         self._hooks: HookRegistry | None = None
         self._check_runner: CheckRunner | None = None

@@ -104,7 +104,5 @@ class FeedbackStore:
             return deleted.rowcount == _PRUNE_BATCH_SIZE
 
     def suppress(self, suppression: Suppression, now: datetime) -> bool:
-        """Add a suppression unless it is already there for good, and return whether it was added."""
-        store = SuppressionStore(self._rules)
-        existing = store.find(suppression, now)
-        return (existing is None or existing.expires_at is not None) and bool(store.put([suppression], now=now))
+        """See ``SuppressionStore.put_unless_present``."""
+        return SuppressionStore(self._rules).put_unless_present(suppression, now=now)

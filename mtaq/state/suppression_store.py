@@ -171,6 +171,23 @@ class SuppressionStore:
             on_stored(count)
         return count
 
+    def put_unless_present(self, entry: Suppression, *, now: datetime) -> bool:
+        """Add a suppression and return whether it was stored. It replaces only one that expires, and only for good."""
+
+        def is_needed(existing: Iterable[Suppression]) -> bool:
+            return all(entry.expires_at is None and other.expires_at is not None for other in existing)
+
+        with self._database.transaction() as connection:  # a write would make every reader sync
+            if not is_needed(_find(connection, [entry], *_build_active_conditions(now))):
+                return False
+        with self._write_transaction(now) as (connection, version):
+            existing = _find(connection, [entry], *_build_active_conditions(now))
+            if is_needed(existing):
+                connection.execute(_build_upsert(connection), [_to_row(entry, version)])
+                change = RuleChange(entry.pattern, next(iter(existing), None), entry)
+                self._database.audit_changes(connection, _COUNTER, [change], now)
+        return is_needed(existing)
+
     def remove(self, keys: Iterable[Suppression], *, now: datetime) -> list[Suppression]:
         """Remove the suppressions identified by *keys* and return those that existed."""
         removed_entries: list[Suppression] = []

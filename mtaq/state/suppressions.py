@@ -11,6 +11,7 @@ immediately; during a full reload the old list stays in use until the new one is
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -37,6 +38,9 @@ _REASON_BITS = 16
 _REASON_MASK = 2**_REASON_BITS - 1
 
 _KEY_SEPARATOR = "\n"
+
+LIST_TAG_PREFIX = "list:"
+_match_feedback_reason = re.compile(r"(bounce|complaint|unsubscribe) of \S+:(?: |$)").match
 
 
 def parse_new_pattern(text: str) -> str:
@@ -74,7 +78,19 @@ def declare_removal_arguments() -> dict[str, Argument]:
 
 def format_list_tag(list_name: object) -> str:
     """Return the tag of the suppressions that apply only to messages with this ``list`` property."""
-    return f"list:{list_name}"
+    return f"{LIST_TAG_PREFIX}{list_name}"
+
+
+def format_feedback_reason(feedback_type: str, copy_id: str, description: str) -> str:
+    """Return the reason of an automatic suppression, which tells the operator where it came from."""
+    return "".join(filter(str.isprintable, " ".join(f"{feedback_type} of {copy_id}: {description}".split())))
+
+
+def describe_for_sender(suppression: Suppression) -> str:
+    """Return the reason to give in a result. An automatic one names and quotes what may be another sender's mail."""
+    if match := _match_feedback_reason(suppression.reason):
+        return f"the recipient is on the suppression list ({match[1]})"
+    return suppression.reason or "the recipient is on the suppression list"
 
 
 def find_suppression(
@@ -83,7 +99,7 @@ def find_suppression(
     """Return a suppression that matches the message, or ``None``. *list_name* is its ``list`` property."""
     table: Suppressions | None = rules.tables.get("suppressions")
     if list_name is not None:
-        tags = (*tags, format_list_tag(list_name))
+        tags = (format_list_tag(list_name), *tags)
     return None if table is None else table.find(normalize_address(recipient), sender_domain, tags, rules.now)
 
 
@@ -158,9 +174,12 @@ class Suppressions:
     def _iter_sender_tag_pairs(
         self, sender_domain: str, tags: Sequence[str]
     ) -> Iterator[tuple[str | None, str | None]]:
-        """Return the (sender, tag) pairs to look up, skipping values that no suppression uses."""
+        """Return the (sender, tag) pairs to look up, skipping values that no suppression uses.
+
+        Tags come first, so that a list's entry, which causes no bounce, hides a general one.
+        """
         senders: list[str | None] = [None, sender_domain] if sender_domain in self._senders else [None]
-        return itertools.product(senders, [None, *(tag for tag in tags if tag in self._tags)])
+        return itertools.product(senders, [*(tag for tag in tags if tag in self._tags), None])
 
     def _add(self, suppression: Suppression) -> None:
         if suppression.sender_domain is not None:

@@ -242,6 +242,12 @@ FEEDBACK_SUPPRESSED = Event(
     f"{_ENVELOPE_FIELDS} copy_id reason",
     share="mail",
 )
+FEEDBACK_INVALID_LIST = Event(
+    "feedback.invalid_list",
+    INFO,
+    "A message is sent without an unsubscribe link, because its `list` is not a string of 1 to 100 printable bytes.",
+    "message_id copy_id",
+)
 FEEDBACK_UNAVAILABLE = Event(
     "feedback.unavailable",
     WARNING,

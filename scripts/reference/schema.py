@@ -173,7 +173,11 @@ _DELIVERY_OPTIONS = (
         properties=_QUEUES,
     ),
     Property("headers", OBJECT, "Header changes to apply before sending.", properties=_HEADER_EDITS),
-    Property("list", TEXT, "With `unsubscribe-url`: the name of the mailing list, for one-click unsubscribe."),
+    Property(
+        "list",
+        TEXT,
+        "With `unsubscribe-url`: the name of the mailing list, for one-click unsubscribe. Other types get no link.",
+    ),
     Property(
         "feedback",
         {"type": ["boolean", "string"]},

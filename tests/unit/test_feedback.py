@@ -40,6 +40,7 @@ from mtaq.runtime.logs import open_log
 from mtaq.state.database import StateUnavailable
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.rewrite import RewriteRule, RewriteRules
+from mtaq.state.suppressions import Suppression
 from mtaq.templating.render import add_link_variable, render_message
 
 MAIL = {"envelope": "ada@example.org", "recipient": "ann@example.com", "copy-id": "c.1", "mime": "Subject: x\r\n\r\nx"}
@@ -158,7 +159,7 @@ def test_bounce_for_an_alias_target_does_not_mark_the_alias_as_bad_mailbox():
     )
     both = Report("dsn", {"recipients": target.properties["recipients"] + own.properties["recipients"]})
     categories = [classify_report(report, SENT.address).category for report in (target, own, both)]
-    assert categories == ["other", "bad-mailbox", "bad-mailbox"]
+    assert categories == ["other", "bad-mailbox", "other"]
 
 
 async def return_mail(broker, service, messages):
@@ -273,7 +274,9 @@ async def test_suppression_is_retried_in_the_background(broker_and_services, mon
 
     monkeypatch.setattr("mtaq.feedback.service.SUPPRESS_RETRY_S", 0)
     monkeypatch.setattr(service, "suppress", fail_once)
-    service.suppress_in_background(SENT, Feedback("bounce", "no such user"))
+    service.settings = replace(service.settings, feedback=replace(service.settings.feedback, feedback_suppress=True))
+    bounce = Feedback("bounce", "no such user", category="bad-mailbox")
+    service.suppress_in_background(replace(SENT, envelope="ada@example.org"), bounce, is_from_mx=True)
     await service.close()
     with contextlib.closing(sqlite3.connect(service.settings.database_address.removeprefix("sqlite://"))) as database:
         assert SENT.address in "".join(database.iterdump())
@@ -299,13 +302,17 @@ async def test_longest_list_unsubscribe_link_fits_in_a_header_line_and_replaces_
     assert (b"old.example" in content, b"<mailto:bye@example.org>" in content) == (False, True)
 
 
-@pytest.mark.parametrize("name", ["", 7, "a\r\nBcc: x", "a" * 101])
-async def test_invalid_mailing_list_name_is_rejected(broker_and_services, name):
-    with pytest.raises(BadMessage, match="list"):
-        await prepare(broker_and_services[1][0], list=name)
+@pytest.mark.parametrize("name", ["", 17, True, ["a"], {"id": 1}, "a\r\nBcc: x", "a" * 101])
+async def test_mail_with_an_invalid_mailing_list_name_is_sent_without_a_link(broker_and_services, name):
+    assert b"List-Unsubscribe" not in (await prepare(broker_and_services[1][0], list=name)).content
+
+
+@pytest.mark.parametrize("name", ["", "a\r\nBcc: x", "a" * 101])
+async def test_api_rejects_an_invalid_mailing_list_name_but_not_a_custom_property(broker_and_services, name):
     settings, body = broker_and_services[1][0].settings, orjson.dumps(MAIL | {"list": name})
     with pytest.raises(BadMessage, match="list"):
         prepare_injection(body, settings)
+    prepare_injection(orjson.dumps(MAIL | {"list": 17}), settings)
     prepare_injection(body, replace(settings, feedback=replace(settings.feedback, unsubscribe_url=None)))
 
 
@@ -348,7 +355,8 @@ async def test_feedback_queue_replaces_all_result_queues(broker_and_services):
 
 async def test_address_that_looks_like_a_wildcard_is_not_suppressed(broker_and_services):
     service = broker_and_services[1][0]
-    assert not await service.suppress(replace(SENT, address="*@example.com"), Feedback("complaint", ""))
+    mail = replace(SENT, address="*@example.com")
+    assert not await service.suppress(mail, Feedback("complaint", ""), Suppression(pattern=mail.address))
 
 
 async def test_bounce_tracking_record_expires_and_is_pruned(broker_and_services):

@@ -251,7 +251,8 @@ async def test_message_rejected_by_webhook_is_dead_lettered_without_blocking_oth
 
 def failure(recipient: str, category: str = "bad-mailbox") -> dict[str, Any]:
     last = {"state": "rcptto", "result": "error", "code": 550, "status": "5.1.1", "category": category}
-    return {"recipient": recipient, "results": [{"state": "connect", "result": "timeout"}, last]}
+    results = [{"state": "connect", "result": "timeout"}, last]
+    return {"envelope": "ada@example.org", "recipient": recipient, "results": results}
 
 
 async def test_failures_to_suppression_script_suppresses_only_nonexistent_mailboxes(
@@ -269,6 +270,10 @@ async def test_failures_to_suppression_script_suppresses_only_nonexistent_mailbo
     others = [failure("*@good.example"), failure("bob@good.example", "policy"), failure("full@good.example", "quota")]
     for last in ({"state": "process", "code": 553}, {"state": "rcptto", "code": 450}):
         others.append({"recipient": "cem@good.example", "results": [last | {"category": "bad-mailbox"}]})
+    others.append(failure("forwarded@good.example") | {"connection": {"trusted": False}})
+    for text in ("Account disabled", "<member@gone.example>: no such user"):
+        others.append(failure("dan@good.example"))
+        others[-1]["results"][-1]["description"] = text
     await relay.put("failure", [*others, *map(failure, addresses)])
     arguments = ("--config", str(config), "--queue", relay.names["failure"])
     async with relay.script("failures_to_suppression", *arguments):
