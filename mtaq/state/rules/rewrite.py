@@ -199,7 +199,22 @@ class RewriteRules:
         self._by_envelope = _PatternIndex(envelope_patterns, self._rules)
 
     def apply(self, envelope: str, recipient: str, tags: Sequence[str], now: datetime) -> RewriteResult | None:
-        """Rewrite a message, or return ``None`` if no rule matches."""
+        """Rewrite a message, or return ``None`` if no rule matches.
+
+        A bare name such as ``root`` is undeliverable. If the rules leave it bare, they run again on ``root@``, which
+        ``*@*`` and ``root@*`` match, and that result is used if it supplies the missing domain.
+        """
+        result = self._apply_in_order(envelope, recipient, tags, now)
+        addresses = (envelope, recipient) if result is None else (result.envelope, result.recipient)
+        if any(address and "@" not in address for address in addresses):
+            qualified = self._apply_in_order(_add_empty_domain(envelope), _add_empty_domain(recipient), tags, now)
+            if qualified is not None and not qualified.envelope.endswith("@") and not qualified.recipient.endswith("@"):
+                return qualified
+        return result
+
+    def _apply_in_order(
+        self, envelope: str, recipient: str, tags: Sequence[str], now: datetime
+    ) -> RewriteResult | None:
         draft = _Draft(envelope, recipient, tags)
         last_index = -1
         while len(draft.rules) < MAX_APPLIED_RULES:
@@ -223,6 +238,10 @@ class RewriteRules:
         """
         indexes = {*self._by_recipient.matching(draft.recipient), *self._by_envelope.matching(draft.envelope)}
         return sorted(index for index in indexes if index > after_index)
+
+
+def _add_empty_domain(address: str) -> str:
+    return f"{address}@" if address and "@" not in address else address
 
 
 class _PatternIndex:

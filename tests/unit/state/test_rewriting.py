@@ -42,6 +42,30 @@ def test_new_recipient_can_use_captured_groups(fields, expected):
     assert recipients(rule(**fields), recipient="Ann.B@old.example") == expected
 
 
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"recipient": "*", "new_recipient": "admin@example.com"}, "admin@example.com"),
+        ({"recipient": "root@*", "new_recipient": "admin@example.com"}, "admin@example.com"),
+        ({"recipient": "*@*", "new_recipient": r"\1@example.com"}, "root@example.com"),
+        ({"kind": "regex", "recipient": "(.*)", "new_recipient": r"\1@example.com"}, "root@example.com"),
+        ({"recipient": "*@example.org", "new_recipient": "admin@example.com"}, None),
+        ({"recipient": "*", "new_recipient": r"\1+x@\2"}, None),
+        ({"recipient": "*", "add_tags": ("all",)}, None),  # a match would defer the mail instead of failing it
+    ],
+)
+def test_bare_recipient_matches_rules_that_give_it_a_domain(fields, expected):
+    assert recipients(rule(**fields), recipient="root") == expected
+
+
+def test_catch_all_rules_qualify_bare_sender_but_not_null_sender():
+    live = rule_set(
+        rule(1, envelope="*", new_envelope=r"\1@example.org"), rule(2, recipient="*", new_recipient="a@example.com")
+    )
+    assert rewrite(live, "nas", "root", tags=()).envelope == "nas@example.org"
+    assert rewrite(live, "", "root", tags=()).envelope == ""
+
+
 def test_envelope_sender_can_be_matched_and_rewritten():
     live = rule_set(
         rule(1, envelope="*@shop.example", new_envelope=r"\1@mail.shop.example"),
