@@ -16,7 +16,7 @@ from python_socks.async_.asyncio import Proxy
 from mtaq.model.errors import is_out_of_files
 from mtaq.net.connect import TcpStream, connect_by_name
 
-#: How long a proxy may take to show that it is alive, after a connection through it has timed out.
+#: How long a proxy may take to show that it is alive, after a connection through it has timed out or closed.
 PROBE_TIMEOUT_S = 5.0
 #: A greeting that offers no authentication and username/password. Any SOCKS5 server answers it at once.
 _GREETING = b"\x05\x02\x00\x02"
@@ -52,10 +52,15 @@ async def connect_through_proxy(
         if await _is_responsive(proxy, min(timeout_s, PROBE_TIMEOUT_S)):
             raise
         raise ProxyUnavailable("no answer in time") from None
-    except ProxyError as error:
-        if error.error_code is None:  # not a reply to CONNECT
-            raise ProxyUnavailable(str(error)) from error
-        raise OSError(f"the proxy replied: {error}") from error
+    except (ProxyError, ConnectionError) as error:
+        if isinstance(error, ProxyError) and error.error_code is not None:  # a reply to CONNECT
+            raise OSError(f"the proxy replied: {error}") from error
+        # Some proxies, such as ``ssh -D``, report a failed CONNECT only by closing the connection.
+        # The library does not export its exception for that.
+        is_closed = isinstance(error, ConnectionError) or type(error.__cause__).__name__ == "IncompleteReadError"
+        if is_closed and await _is_responsive(proxy, min(timeout_s, PROBE_TIMEOUT_S)):
+            raise OSError("the proxy closed the connection without a reply") from error
+        raise ProxyUnavailable(str(error)) from error
     except OSError as error:
         if is_out_of_files(error):
             raise
@@ -71,13 +76,13 @@ async def connect_through_proxy(
 
 
 async def _is_responsive(proxy: SocksProxy, timeout_s: float) -> bool:
-    """Return whether the proxy answers a greeting, to tell a hung proxy from a remote server that drops packets."""
+    """Return whether the proxy answers a greeting, to tell a broken proxy from an unreachable remote server."""
     with contextlib.suppress(OSError):
         async with asyncio.timeout(timeout_s):
             stream = await connect_by_name(proxy.host, proxy.port)
             try:
                 stream.write(_GREETING)
-                return bool(await stream.read())
+                return (await stream.read()).startswith(_GREETING[:1])
             finally:
                 stream.abort()
     return False

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import struct
 
 import pytest
 
@@ -21,8 +23,8 @@ METHOD_SELECTED = b"\x05\x00"
 
 @pytest.mark.parametrize(
     ("connect_reply", "state"),
-    [(b"", "bind"), (b"\x05\x01\x00\x01" + bytes(6), "connect"), (b"\x05\x00\x00\x01" + bytes(6), "intro")],
-    ids=["before connecting", "cannot connect", "after connecting"],
+    [(b"", "connect"), (b"\x05\x01\x00\x01" + bytes(6), "connect"), (b"\x05\x00\x00\x01" + bytes(6), "intro")],
+    ids=["no reply", "cannot connect", "after connecting"],
 )
 async def test_proxy_failure_defers_mail_from_a_mapped_ip(
     monkeypatch: pytest.MonkeyPatch, connect_reply: bytes, state: str
@@ -32,9 +34,10 @@ async def test_proxy_failure_defers_mail_from_a_mapped_ip(
     requests = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readexactly(3)
+        await reader.read(16)
         writer.write(METHOD_SELECTED)
-        requests.append(await reader.readexactly(10))
+        if request := await reader.read(10):  # a probe sends none
+            requests.append(request)
         writer.write(connect_reply)
         writer.close()
 
@@ -50,6 +53,35 @@ async def test_proxy_failure_defers_mail_from_a_mapped_ip(
     assert harness.result("retry")["state"] == state
     assert requests == [b"\x05\x01\x00\x01\x7f\x00\x00\x01" + mx.port.to_bytes(2)]  # an IP address, not a name
     assert "delivery.host_offline" not in [line["event"] for line in harness.lines.records]
+
+
+@pytest.mark.parametrize("resets", [False, True], ids=["close", "reset"])
+@pytest.mark.parametrize(
+    ("greeting_reply", "state", "targets"),
+    [(METHOD_SELECTED, "connect", ["127.0.0.2", "127.0.0.3"]), (b"", "bind", []), (b"\x05\xff", "bind", [])],
+    ids=["alive", "dead", "login required"],
+)
+async def test_next_mx_is_tried_if_proxy_that_closes_without_reply_is_alive(
+    greeting_reply: bytes, state: str, targets: list[str], resets: bool
+) -> None:
+    requested = []
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(16)
+        writer.write(greeting_reply)
+        if greeting_reply and (request := await reader.read(10)):
+            requested.append(socket.inet_ntoa(request[4:8]))
+        if resets:
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as proxy, DeliveryHarness() as harness:
+        harness.resolver.add("example.com", (10, "a.example.com", "127.0.0.2"), (20, "b.example.com", "127.0.0.3"))
+        address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        set_rules(harness.control, "sources", Source(ip=PUBLIC_IP, proxy=address, created_at=START))
+        await harness.deliver(outbox_json(ips=[PUBLIC_IP]))
+    assert (harness.result("retry")["state"], requested) == (state, targets)
+    assert ("delivery.proxy_failed" in [line["event"] for line in harness.lines.records]) == (state == "bind")
 
 
 async def test_mail_for_socks5_proxied_source_ip_is_not_rerouted_to_another_host() -> None:
