@@ -186,7 +186,7 @@ class StorageOptions:
     storage_threshold: int = option(
         parse_byte_count, "1MB", doc="Messages larger than this are kept in the store.")
     storage_total_threshold: int | None = option(
-        optional(parse_byte_count), "", example="128KB",
+        optional(parse_byte_count), "", example="1MB",
         doc="A message received by SMTP, the spool or the API is also kept in the store if its size times its number "
             "of recipients is larger than this. If the store is unavailable, such a message stays in the queues. If "
             "empty, only `storage-threshold` applies.")
