@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import re
 from collections.abc import Mapping, MutableMapping
 from typing import Any, Final, Literal
 
@@ -16,12 +17,30 @@ HEADER_PROPERTIES: Final = ("mime-header", "mime-header-base64")
 #: These refer to the message store only if there is no inline content; otherwise they are custom properties.
 STORED_PROPERTIES: Final = ("key", *HEADER_PROPERTIES)
 
+_find_blank_line: Final = re.compile(rb"(?:\A|\n)\r?\n").search
+_find_standard_headers: Final = re.compile(
+    rb"(?im)^(?:from|to|subject|date|message-id|mime-version|content-type)[ \t]*:"
+).findall
+#: A line that starts with a missing value, as JavaScript, Java or Python prints it.
+_find_missing_value: Final = re.compile(rb"(?m)^(?:undefined(?![ a-z:])|(?:null|None)\r?$)").search
+
 
 def is_stored(properties: Mapping[str, Any]) -> bool:
     """Return whether the content is in the message store rather than inline."""
     return (
         properties.get("key") is not None and properties.get("mime") is None and properties.get("mime-base64") is None
     )
+
+
+def is_fragment(content: bytes) -> bool:
+    """Return whether *content* is plainly not a message, but text that a script added to a missing ``mime``."""
+    blank_line = _find_blank_line(content)
+    header_end, body_start = (len(content), len(content)) if blank_line is None else blank_line.span()
+    first_line_end = content.find(b"\n", body_start)
+    if _find_missing_value(content, 0, len(content) if first_line_end < 0 else first_line_end):
+        return True
+    # A message may end after its headers, but one header alone was prepended to nothing.
+    return len(_find_standard_headers(content, 0, header_end)) < (2 if blank_line is None else 1)
 
 
 def content_property_names(properties: Mapping[str, Any]) -> tuple[str, ...]:

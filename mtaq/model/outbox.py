@@ -23,6 +23,7 @@ from mtaq.model.codec import (
     describe_json_type,
     encode_content,
     get_stored_header,
+    is_fragment,
     is_stored,
     stored_properties,
 )
@@ -31,7 +32,7 @@ from mtaq.model.dkim_property import decode_dkim, without_keys
 from mtaq.model.dsn import DsnRequest, parse_dsn
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import Body, OutboxMessage, Security, Smarthost
-from mtaq.model.stored_key import StoredKey, parse_key
+from mtaq.model.stored_key import StoredKey, is_mtaq_key, parse_key
 from mtaq.model.times import parse_time
 
 #: Maximum length of ``idempotency-key``, in characters.
@@ -40,6 +41,11 @@ MAX_IDEMPOTENCY_KEY_LENGTH: Final = 1000
 MAX_CREDENTIAL_LENGTH: Final = 512
 #: Replaces passwords in results.
 _MASK: Final = "***"
+_FRAGMENT_REASON: Final = (
+    "mime: only a fragment; the message itself is in the message store, under `key`. Fix the script: edit "
+    "`message.content` or `mime-header`, or fetch the content first. To recover the mail, copy `message` from "
+    "`mtaq queue peek QUEUE --content --json`, remove `mime` and `mime-base64`, and run `mtaq inject FILE`"
+)
 
 
 def decode_outbox(body: bytes) -> OutboxMessage:
@@ -75,6 +81,8 @@ def parse_outbox_properties(properties: dict[str, Any]) -> OutboxMessage:
         content, key = _parse_stored_content(properties)
     else:
         content = b"" if mime_structure is not None else decode_content(properties)
+    if key is None and mime_structure is None and is_mtaq_key(properties.get("key")) and is_fragment(content):
+        raise BadMessage(_FRAGMENT_REASON)
     for name in CONTENT_PROPERTIES if key is None else content_property_names(properties):
         properties.pop(name, None)
     return _parse_message(properties, content, mime_structure, key)

@@ -65,6 +65,11 @@ def get_origin_store_id(name: str) -> str | None:
     return match[1] if match else None
 
 
+def is_mtaq_key(value: object) -> bool:
+    """Return whether *value* is a key that mtaq issued, rather than a script's object name or custom property."""
+    return isinstance(value, str) and _match_key(value) is not None
+
+
 def parse_key(text: str) -> StoredKey:
     """Parse a message's ``key``.
 

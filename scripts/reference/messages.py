@@ -62,6 +62,9 @@ With a [message store](../guide/message-store.md), large content is stored under
 
 A received message starts with mtaq's `Received:` header and has CRLF line endings.
 Scripts may set either `mime` or `mime-base64`. LF line endings are converted to CRLF before sending.
+Both take precedence over `key`. However, a message that still has mtaq's `key` is dead-lettered if they hold only a
+fragment: text without a standard header such as `From` or `Subject`, a lone header, or headers followed by `undefined`
+or `null`. Its stored content is kept; to send it, remove `mime` from its JSON and pass that to `mtaq inject`.
 """
 
 _INBOX_HEAD = """

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import orjson
 import pytest
 
 from mtaq.config.storage import StorageOptions, parse_storage_address
@@ -19,6 +20,7 @@ from mtaq.model.codec import stored_properties
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.store.content import MessageStore, open_message_store
 from mtaq.store.directory import prepare_directory
+from mtaq.store.lifetime import find_referenced_names
 from tests.support.delivery import START, DeliveryHarness, options, outbox_json
 from tests.support.fake_mx import OK, FakeMx, Script
 from tests.support.keys import rsa_pem, rsa_record
@@ -66,6 +68,48 @@ async def test_stored_message_is_delivered_with_header_from_json_and_exact_body(
         [result] = harness.queues.stored["results"]
         assert "key" not in result.json
         assert result.json["extracted"]["subject"] == "large"
+
+
+@pytest.mark.parametrize(
+    "fragment",
+    [
+        "",
+        "\r\nSent by Example Ltd\r\n",
+        "undefined\r\n\r\nFrom: the team",
+        "Disclaimer: confidential\r\n\r\nExample Ltd",
+        "X-Checked: yes\r\nundefined",
+        "Subject: [external]\r\n",
+        "Subject: x\nnull\n\nfooter",
+        HEADER.decode() + "undefinedSent by Example Ltd",
+        HEADER.decode() + "None\r\nfooter",
+    ],
+)
+async def test_fragment_beside_stored_content_is_dead_lettered_and_recoverable(tmp_path: Path, fragment: str):
+    async with relay(tmp_path) as (harness, mx, store):
+        message = await store_message(store)
+        await harness.deliver(message | {"mime-base64": base64.b64encode(fragment.encode()).decode()})
+        await harness.deliver(message | {"mime": fragment})
+        _, dead = harness.queues.stored["dead"]
+        assert mx.mail == []
+        assert parse_key(message["key"]).name in find_referenced_names(orjson.dumps(dead.json))
+        await harness.deliver({name: value for name, value in dead.json.items() if name != "mime"})
+        assert mx.mail[0].content == HEADER + BODY
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"mime": "Subject: x\r\n\r\nundefined behaviour\r\nnull\r\n"},
+        {"mime": "X-Checked: yes\r\nfrom: ada@example.org\r\n\r\n"},
+        {"mime": "From: ada@example.org\r\nSubject: no body\r\n"},
+        {"mime": "\r\nno headers\r\n", "key": "0123456789abcdef" * 2},
+        {"mime": "\r\nno headers\r\n", "key": 17},
+    ],
+)
+async def test_mime_has_precedence_if_it_is_complete_or_key_is_custom(tmp_path: Path, changes: dict[str, Any]):
+    async with relay(tmp_path) as (harness, mx, store):
+        await harness.deliver(await store_message(store) | changes)
+        assert mx.mail[0].content == changes["mime"].encode()
 
 
 async def test_keepmime_property_keeps_message_store_key_in_delivery_result(tmp_path: Path):
