@@ -82,11 +82,17 @@ def prepare_injection(body: bytes, settings: Settings) -> Injection:
 
 
 def encode_copy(
-    properties: Mapping[str, Any], copy_id: str, checksum: str, priority: int, *, is_received: bool = False
+    properties: Mapping[str, Any],
+    copy_id: str,
+    checksum: str,
+    priority: int,
+    *,
+    is_received: bool = False,
+    parent_id: str = "",
 ) -> QueueMessage:
-    """Return the queue message for a new copy; *is_received* makes it an inbox message."""
+    """Return the queue message for a new copy; *is_received* makes it an inbox message, with the given *parent_id*."""
     message_id = properties["message-id"]
-    parent_id, step = ("", RECEIVED_STEP) if is_received else (find_parent_id(properties), COPIED_STEP)
+    parent_id, step = (parent_id, RECEIVED_STEP) if is_received else (find_parent_id(properties), COPIED_STEP)
     return QueueMessage(
         body=orjson.dumps(properties),
         type=INBOX_TYPE if is_received else OUTBOX_TYPE,
@@ -105,14 +111,19 @@ async def inject_message(broker: Broker, settings: Settings, injection: Injectio
     Raises:
         BrokerError: The broker did not confirm the message.
     """
-    queue_message, outbox = injection.queue_message, settings.queues.rabbitmq_outbox
-    if is_large(len(queue_message.body), settings):
-        async with open_store_for_writing(settings) as store:
-            queue_message = queue_message if store is None else await offload_queue_message(queue_message, store)
+    queue_message, outbox = await store_if_large(injection.queue_message, settings), settings.queues.rabbitmq_outbox
     injected_at = utc_now()  # before any delivery event
     await broker.publish(outbox, queue_message, timeout_s=PUBLISH_TIMEOUT_S)
     copy = orjson.loads(queue_message.body), injection.copy_id
     await asyncio.to_thread(record_injections, settings, [copy], outbox, owner, injected_at)
+
+
+async def store_if_large(queue_message: QueueMessage, settings: Settings) -> QueueMessage:
+    """Move the content to the message store, if there is one and the message may be too large for the broker."""
+    if not is_large(len(queue_message.body), settings):
+        return queue_message
+    async with open_store_for_writing(settings) as store:
+        return queue_message if store is None else await offload_queue_message(queue_message, store)
 
 
 def is_large(size_bytes: int, settings: Settings) -> bool:

@@ -248,7 +248,8 @@ class ReceiveOptions:
     smtp_archive: Archive | None = option(
         optional(parse_archive), "", per_port=True, example="journal@archive.example.com",
         doc="Archive a copy of every accepted message. If the value is an email address, it is added as an extra "
-            "recipient, without DSNs. A value without `@` names a queue, which receives each recipient's JSON.")
+            "recipient, without DSNs. A value without `@` names a queue, which receives each recipient's JSON. "
+            "The value without a port also applies to the HTTP API and `mtaq inject`.")
     smtp_extract: ExtractMode = option(
         extract_mode, "true", per_port=True, reload=True, example="trusted",
         doc="Handling of `x-mq-*` headers. `true` converts them to JSON properties and removes them. `trusted` "

@@ -61,14 +61,16 @@ async def submit(
         async with enforce_sender_permissions(state, first, dry_run=dry_run, count=len(recipients)) as first:
             submission = ApiSubmission(first, recipients, client, settings)
             await asyncio.to_thread(submission.prepare)
-            if not dry_run:
+            if dry_run:
+                await submission.check_size()
+            else:
                 require_broker(state)
                 await submission.publish(state.queues.broker, get_owner_name(caller))
     except InvalidEnvelope as error:
         field_name, _, problem = str(error).partition(": ")
         raise FieldError(field_name, problem) from error
     except BadMessage as error:
-        field_name = str(error).partition(":")[0]
+        field_name = "mime" if str(error).startswith("mime.bcc:") else str(error).partition(":")[0]
         raise FieldError(field_name if field_name in field_names else "message", error) from error
     target = recipients[0] if len(recipients) == 1 else f"{len(recipients):,} recipients"
     text = f"A message to {target} {'would be' if dry_run else 'was'} queued in {get_submission_queue(settings)}."

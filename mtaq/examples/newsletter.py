@@ -29,7 +29,8 @@ from mtaq.model.outbox import decode_outbox
 from mtaq.model.table import TableError, decode
 from mtaq.model.times import utc_now
 from mtaq.smtp.grammar import parse_mailbox
-from mtaq.templating.render import check_template
+from mtaq.templating.mailboxes import fold_addresses
+from mtaq.templating.render import check_bcc, check_template
 
 #: Messages that wait for their confirms at the same time.
 MAX_UNCONFIRMED = 500
@@ -85,6 +86,7 @@ class Mailing:
                 message = decode_outbox(orjson.dumps(self._template | part))
                 # CSS inlining is slow and does not depend on the row, so it is tried only once.
                 check_template(replace(message, inline_css=False) if addresses else message, now=utc_now())
+                check_bcc(message, fold_addresses([message.recipient]), now=utc_now())
             except BadMessage as error:
                 raise TableError(line, str(error)) from None
             self._check_numbers(line, part["data"])

@@ -33,6 +33,7 @@ _ADDRESS_HEADERS = {"from": "From", "sender": "Sender", "replyto": "Reply-To", "
 _ALIASES = {"textversion": "text", "content": "html", "htmlversion": "html", "extra": "headers"}
 _PROPERTIES = (
     *_ADDRESS_HEADERS,
+    "bcc",  # never a header; see ``render_bcc``
     "subject",
     "text",
     "html",
@@ -45,7 +46,7 @@ _PROPERTIES = (
 )
 #: MailerQ properties that have no effect here.
 _IGNORED_PROPERTIES = (
-    "bcc", "attributes", "background", "css", "description", "font", "force", "name", "rewrite", "tracking", "version",
+    "attributes", "background", "css", "description", "font", "force", "name", "rewrite", "tracking", "version",
 )  # fmt: skip
 _ATTACHMENT_PROPERTIES = ("name", "type", "cid", "data", "text", "key", "url")
 _ATTACHMENT_ALIASES = {"filename": "name", "contenttype": "type", "contentid": "cid"}
@@ -117,6 +118,22 @@ def compose_mime(
         None if html is None else renderer.render_html(html, "mime.html"),
         files,
     )
+
+
+def render_bcc(mime: Mapping[str, Any], renderer: TextRenderer) -> list[str]:
+    """Return the bare addresses in ``bcc``. Raises ``BadMessage`` if one is invalid."""
+    mailboxes = _render_mailboxes(_normalize_keys(mime).get("bcc") or None, renderer, "mime.bcc")
+    return [mailbox.rpartition("<")[2].removesuffix(">") for mailbox in mailboxes if "@" in mailbox]
+
+
+def remove_bcc(mime: Mapping[str, Any]) -> dict[str, Any]:
+    """Return *mime* without ``bcc``."""
+    return {name: value for name, value in mime.items() if _normalize_key(name) != "bcc"}
+
+
+def has_property(mime: Mapping[str, Any], name: str) -> bool:
+    """Return whether *mime* sets a property, in any spelling."""
+    return name in _normalize_keys(mime)
 
 
 def _normalize_key(name: str) -> str:

@@ -6,7 +6,9 @@ Ann <sales>`` therefore stays a single display name.
 
 from __future__ import annotations
 
+import contextlib
 import re
+from collections.abc import Iterable
 from typing import Any
 
 from mtaq.mime.words import decode_words, encode_words, has_encoded_word
@@ -94,6 +96,15 @@ def format_mailbox(name: str, address: str, location: str) -> str:
     elif name and _is_plain_name(name) is None:
         name = '"' + re.sub(r'(["\\])', r"\\\1", name) + '"'
     return f"{name} <{address}>" if name else address
+
+
+def fold_addresses(addresses: Iterable[str]) -> set[str]:
+    """Return the valid addresses as a header would have them, in lowercase."""
+    folded_addresses = set()
+    for address in addresses:
+        with contextlib.suppress(BadMessage):
+            folded_addresses.add(_normalize_address(address, "").lower())
+    return folded_addresses
 
 
 def _normalize_address(text: str, location: str) -> str:

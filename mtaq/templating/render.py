@@ -7,7 +7,7 @@ import contextlib
 import hashlib
 import re
 import uuid
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import replace
 from datetime import datetime
 from typing import Any
@@ -15,8 +15,9 @@ from typing import Any
 import orjson
 
 from mtaq.model.errors import BadMessage
+from mtaq.model.identity import parse_id_time
 from mtaq.model.message import OutboxMessage
-from mtaq.templating.compose import Fetch, compose_mime
+from mtaq.templating.compose import Fetch, compose_mime, has_property, render_bcc
 from mtaq.templating.raw_mime import render_raw_mime
 from mtaq.templating.texts import TextRenderer
 from mtaq.templating.values import MAX_WORK, WorkLimitExceeded
@@ -26,6 +27,7 @@ MAX_INLINE_BYTES = 65_536
 MAX_INLINE_WORK = 500_000
 
 _UNSAFE_ID_CHARS = re.compile(r"[^A-Za-z0-9_-]+")
+_find_recipient_variable = re.compile(rb"(?i)(?:\$|%24)(?:recipient|unsubscribe_url)").search
 
 
 def list_attachment_keys(template: bytes | Mapping[str, Any]) -> list[str]:
@@ -75,13 +77,7 @@ def render_message(
     properties.pop("extracted", None)  # describes the unrendered template
     message_id = message.message_id or message_id or uuid.uuid4().hex
     properties["message-id"] = message_id
-    variables, data = None, message.data
-    if isinstance(template, Mapping) and isinstance(template_data := template.get("data"), Mapping):
-        data = {**template_data, **(data or {})}  # MailerQ accepts data in either place
-    if data is not None:
-        smarty_variables = {"now": int((message.seen_at or now).timestamp())}
-        variables = {"envelope": message.envelope, "recipient": message.recipient, "smarty": smarty_variables, **data}
-    renderer = TextRenderer(variables, message.inline_css, max_work)
+    renderer = TextRenderer(_build_variables(message, now), message.inline_css, max_work)
     addresses = (message.envelope, message.recipient)  # a non-ASCII local part requires SMTPUTF8
     smtputf8 = message.smtputf8 or not all(address.rpartition("@")[0].isascii() for address in addresses)
     if isinstance(template, Mapping):
@@ -91,7 +87,7 @@ def render_message(
             sender=message.envelope,
             recipient=message.recipient,
             now=message.seen_at or now,
-            id_left=_make_message_id_left(message_id, message),
+            id_left=_make_message_id_left(message_id, template, message),
             smtputf8=smtputf8,
             fetch=fetch,
         )
@@ -120,16 +116,54 @@ def check_template(message: OutboxMessage, *, now: datetime) -> None:
         render_message(add_sample_link(message), now=now, fetch=lambda key: b"")
 
 
-def _make_message_id_left(message_id: str, message: OutboxMessage) -> str:
-    """Return a unique value for the part of ``Message-ID`` before the ``@``.
+def check_bcc(message: OutboxMessage, recipients: Container[str], *, now: datetime) -> None:
+    """Raise ``BadMessage`` if an address in ``mime.bcc`` would get nothing. *recipients* is from ``fold_addresses``."""
+    if not isinstance(message.template, Mapping):
+        return
+    for address in render_bcc(message.template, TextRenderer(_build_variables(message, now))):
+        if address.lower() not in recipients:
+            raise BadMessage(
+                f"mime.bcc: {address} is not a recipient, so it gets no copy. Send it a message of its own or, with "
+                "the HTTP API, add it to `recipients`"
+            )
 
-    Scripts may reuse one ``message-id`` for a whole mailing, so a hash that covers the recipient, template and data is
-    appended.
+
+def is_personalized(template: bytes | Mapping[str, Any]) -> bool:
+    """Return whether *template* may render differently for recipients that have the same data."""
+    if isinstance(template, bytes) or not has_property(template, "to"):
+        return True  # a transfer encoding may hide variables, and ``To`` defaults to the recipient
+    return _find_recipient_variable(_to_json(template)) is not None
+
+
+def _build_variables(message: OutboxMessage, now: datetime) -> dict[str, Any] | None:
+    """Return the template variables, or ``None`` if templating is off."""
+    template, data = message.template, message.data
+    if isinstance(template, Mapping) and isinstance(template_data := template.get("data"), Mapping):
+        data = {**template_data, **(data or {})}  # MailerQ accepts data in either place
+    if data is None:
+        return None
+    smarty_variables = {"now": int((message.seen_at or now).timestamp())}
+    return {"envelope": message.envelope, "recipient": message.recipient, "smarty": smarty_variables, **data}
+
+
+def _make_message_id_left(message_id: str, template: Mapping[str, Any], message: OutboxMessage) -> str:
+    """Return the part of ``Message-ID`` before the ``@``, which only the identical copies of one mail share.
+
+    Scripts may reuse one ``message-id`` for a whole mailing, so a hash that covers the template, the data and, if it
+    affects the content, the recipient is appended.
     """
+    recipient = message.recipient
+    if not is_personalized(template):
+        recipient = ""
+        if parse_id_time(message_id) is not None:  # mtaq's own IDs end with the recipient's number
+            message_id = message_id.rpartition(".")[0]
+    data = {name: value for name, value in (message.data or {}).items() if name != "unsubscribe_url"}
+    digest = hashlib.sha256(_to_json([message_id, recipient, template, data or None])).hexdigest()
+    return f"{_UNSAFE_ID_CHARS.sub('-', message_id)[:40].strip('-')}.{digest[:16]}".lstrip(".")
+
+
+def _to_json(value: Any) -> bytes:
     try:
-        seed = orjson.dumps([message_id, message.recipient, message.template, message.data])
+        return orjson.dumps(value)
     except TypeError as error:
         raise BadMessage('the "mime" or "data" property is nested too deeply') from error
-    return f"{_UNSAFE_ID_CHARS.sub('-', message_id)[:40].strip('-')}.{hashlib.sha256(seed).hexdigest()[:16]}".lstrip(
-        "."
-    )

@@ -225,6 +225,12 @@ _STRUCTURE = (
     Property(
         "cc", _ADDRESS, "Same format as `to`. Both only set headers; the message is delivered to `recipient` alone."
     ),
+    Property(
+        "bcc",
+        _ADDRESS,
+        "Same format as `to`, but sets no header and adds no recipient. The API and `mtaq inject` reject it unless "
+        "each address is also a recipient.",
+    ),
     Property("reply-to", _ADDRESS, "Same format as `to`."),
     Property("subject", TEXT, "The subject."),
     Property("text", TEXT, "The plain-text body."),

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import sys
+from collections.abc import Iterator
 from typing import Any
 
-from mtaq.admin.inject import Injection, inject_message, prepare_injection
+from mtaq.admin.inject import prepare_injection
 from mtaq.admin.peek import preview_message, read_stored_bodies, redact_properties
 from mtaq.broker.port import Broker
 from mtaq.cli.commands import COMMANDS
@@ -25,6 +27,7 @@ from mtaq.model.masking import mask_invalid_json, mask_properties
 from mtaq.model.queue_message import QueueDepth, ScannedMessage
 from mtaq.model.times import humanize_duration
 from mtaq.runtime import exits
+from mtaq.templating.mailboxes import fold_addresses
 
 #: Lines of body text shown without --content.
 _PREVIEW_LINES = 8
@@ -146,12 +149,20 @@ def _run_inject(args: argparse.Namespace) -> int:
     files, bodies = zip(*(item for file in args.files for item in read_messages(file, "inject")), strict=True)
 
     async def operation(settings: Settings, broker: Broker) -> list[str]:
+        from mtaq.admin.submission import inject_and_archive, resolve_bcc
         from mtaq.broker.setup import required_queues
 
-        injections = [_prepare_file(file, body, settings) for file, body in zip(files, bodies, strict=True)]
+        injections = []
+        for file, body in zip(files, bodies, strict=True):
+            with _naming_file(file):
+                injections.append(prepare_injection(body, settings))
+        recipients = fold_addresses(injection.recipient for injection in injections)
+        for index, file in enumerate(files):
+            with _naming_file(file):
+                injections[index] = resolve_bcc(injections[index], recipients)
         await broker.declare(required_queues(settings))
         for injection in injections:
-            await inject_message(broker, settings, injection)
+            await inject_and_archive(broker, settings, injection)
         return [injection.message_id for injection in injections]
 
     try:
@@ -167,8 +178,9 @@ def _run_inject(args: argparse.Namespace) -> int:
     return exits.OK
 
 
-def _prepare_file(file: str, body: bytes, settings: Settings) -> Injection:
+@contextlib.contextmanager
+def _naming_file(file: str) -> Iterator[None]:
     try:
-        return prepare_injection(body, settings)
+        yield
     except BadMessage as error:
         raise BadMessage(f"{file}: {error}") from error

@@ -28,6 +28,22 @@ def test_inject_queues_nothing_if_any_json_line_is_invalid(tmp_path: Path) -> No
     assert len(run(tmp_path, "queue", "peek", "outbox", "--json").stdout.splitlines()) == 2
 
 
+def test_inject_rejects_bcc_unless_it_also_gets_a_message(tmp_path: Path) -> None:
+    message = MESSAGE | {"mime": {"text": "hi", "bcc": "c@example.net"}}
+    result = run(tmp_path, "inject", "-", given=json.dumps(message))
+    assert (result.returncode, "bcc" in result.stderr) == (exits.DATA, True)
+    both = f"{json.dumps(message)}\n{json.dumps(message | {'recipient': 'c@example.net'})}\n"
+    assert run(tmp_path, "inject", "-", given=both).returncode == exits.OK
+
+
+@pytest.mark.parametrize(("archive", "queue"), [("journal", "journal"), ("journal@example.net", "outbox")])
+def test_inject_archives_rendered_message(tmp_path: Path, archive: str, queue: str) -> None:
+    message = json.dumps(MESSAGE | {"data": {"name": "Ann"}})
+    assert run(tmp_path, "inject", "-", f"--smtp-archive={archive}", given=message).returncode == exits.OK
+    first_line = run(tmp_path, "queue", "peek", queue, "--json", "--content").stdout.splitlines()[0]
+    assert "Hi Ann" in json.loads(first_line)["message"]["mime"]
+
+
 def test_inject_puts_large_content_in_message_store(tmp_path: Path) -> None:
     (tmp_path / "store").mkdir()
     (tmp_path / "store" / ".mtaq-store").touch()

@@ -1,5 +1,6 @@
 """``POST /api/v1/inject`` on the embedded queue."""
 
+import base64
 import contextlib
 import email
 import email.policy
@@ -9,15 +10,18 @@ import httpx
 import orjson
 import pytest
 
+from mtaq.admin import submission
 from mtaq.client import connect
 from mtaq.config import load
 from mtaq.console.app import create_app
 from mtaq.console.console import Console
 from mtaq.console.mail.index import MailIndex
 from mtaq.model.copies import identify_body
+from mtaq.model.outbox import decode_outbox
 from mtaq.model.queue_message import INBOX_TYPE, QueueSpec
 from mtaq.model.times import utc_now
 from mtaq.telemetry.pending import PendingMessage, fold_pending, read_history
+from mtaq.templating.render import add_link_variable, render_message
 from tests.support.waiting import until
 from tests.unit.receive.fakes import event_log
 
@@ -38,7 +42,7 @@ async def start(tmp_path):
         stack.push_async_callback(console.stop)
         broker = console._state.queues.broker
         await until(lambda: console._state.queues.depths)  # the first poll follows the connection
-        await broker.declare([QueueSpec(name=name) for name in ("inbox", "outbox", "dead")])
+        await broker.declare([QueueSpec(name=name) for name in ("inbox", "outbox", "dead", "journal")])
         transport = httpx.ASGITransport(create_app(console, events), client=("192.0.2.7", 4711))
         http = await stack.enter_async_context(
             httpx.AsyncClient(transport=transport, base_url="http://localhost/api/v1")
@@ -195,3 +199,128 @@ async def test_mail_injected_into_inbox_is_tracked_as_awaiting_consumer_script(s
     with contextlib.closing(MailIndex(tmp_path / "other.db")) as index:
         index.add(records)
         assert [tuple(row) for row in index.query("SELECT cause, owner FROM messages")] == [("script", "token:shop")]
+
+
+ANN, BOB = "ann@example.com", "bob@example.com"
+OFFER = {"envelope": "me@example.org", "recipients": [ANN, BOB], "mime": {"to": ANN, "cc": BOB, "text": "hi"}}
+
+
+def parse_as_delivered(queue_message):
+    message = decode_outbox(queue_message.body)
+    if message.template is not None:
+        message = add_link_variable(message, f"https://example.org/{message.recipient}")
+        message = render_message(message, now=utc_now(), fetch=lambda key: b"")
+    return email.message_from_bytes(message.content, policy=email.policy.default)
+
+
+def make_store(tmp_path):
+    (tmp_path / "store").mkdir()
+    (tmp_path / "store" / ".mtaq-store").touch()
+    return f"dir://{tmp_path}/store"
+
+
+@pytest.mark.parametrize("queue", ["inbox", "outbox"])
+@pytest.mark.parametrize(
+    ("mime", "id_count"),
+    [
+        ({}, 1),
+        ({"text": "{$name}, the intended recipient"}, 1),
+        ({"text": "For {$recipient}"}, 2),
+        ({"to": None, "cc": None}, 2),
+    ],
+)
+async def test_copies_share_message_id_unless_personalized(start, queue, mime, id_count):
+    api = await start(f"--www-inject-queue={queue}")
+    for _ in range(2):
+        await api.inject(OFFER | {"mime": OFFER["mime"] | mime, "data": {"name": "Ann"}})
+    assert len({parse_as_delivered(copy)["Message-ID"] for copy in await api.scan(queue)}) == 2 * id_count
+
+
+@pytest.mark.parametrize("bcc", ["Bob <BOB@example.com>", [{"address": BOB}], "{$copy}", [], ""])
+async def test_bcc_among_recipients_is_accepted_and_hidden(start, bcc):
+    api = await start()
+    response = await api.inject(OFFER | {"mime": {"to": ANN, "text": "hi", "Bcc": bcc}, "data": {"copy": BOB}})
+    assert response.status_code == 202
+    assert [BOB in str(parse_as_delivered(copy)).lower() for copy in await api.scan("outbox")] == [False, False]
+
+
+@pytest.mark.parametrize("bcc", ["eve@example.com", [BOB, "eve@example.com"], "nonsense"])
+async def test_bcc_that_would_get_no_copy_is_rejected(start, bcc):
+    api = await start()
+    response = await api.inject(OFFER | {"mime": OFFER["mime"] | {"bcc": bcc}})
+    assert (response.status_code, response.json()["field"], await api.scan("outbox")) == (422, "mime", [])
+
+
+@pytest.mark.parametrize("queue", ["inbox", "outbox"])
+@pytest.mark.parametrize("mime", [RAW["mime"], OFFER["mime"], {"text": "For {$recipient}"}])
+async def test_archive_queue_gets_each_copy_once_as_it_is_sent(start, queue, mime):
+    api = await start(f"--www-inject-queue={queue}", "--smtp-archive=journal")
+    message = OFFER | {"mime": mime, "data": {}, "list": "news"}
+    assert (await api.http.post("inject?dry_run=true", json=message)).is_success
+    for _ in range(2):
+        await api.inject(message, **{"Idempotency-Key": "k"})
+    sent, archived = await api.scan(queue), await api.scan("journal")
+    assert len(sent) == 2
+    for original, copy in zip(sent, archived, strict=True):
+        mail = parse_as_delivered(original)
+        assert (parse(copy)["Message-ID"], parse(copy).get_content()) == (mail["Message-ID"], mail.get_content())
+        assert identify_body(copy.publish_id, copy.body).parent_id == orjson.loads(original.body)["message-id"]
+        assert (copy.type, orjson.loads(copy.body)["http"]["authentication"]) == (INBOX_TYPE, "shop")
+
+
+@pytest.mark.parametrize(
+    ("address", "mime", "to_headers"),
+    [
+        ("journal@example.net", OFFER["mime"], [ANN]),
+        ("journal@example.net", {"text": "hi"}, [ANN, BOB]),
+        (BOB, OFFER["mime"], [ANN]),
+    ],
+)
+async def test_archive_address_gets_each_distinct_content_once(start, address, mime, to_headers):
+    api = await start(f"--smtp-archive={address}")
+    assert len((await api.inject(OFFER | {"mime": mime})).json()["ids"]) == 2
+    copies = [copy for copy in await api.scan("outbox") if orjson.loads(copy.body)["recipient"] == address]
+    assert [parse_as_delivered(copy)["To"] for copy in copies] == to_headers
+
+
+async def test_archive_copies_are_duplicates_only_if_their_originals_are(start):
+    api = await start("--smtp-archive=journal@example.net")
+    for recipient in (ANN, BOB, ANN):
+        await api.inject(RAW | {"recipient": recipient, "idempotency-key": "k", "dsn": {"notify": "SUCCESS"}})
+    messages = [decode_outbox(copy.body) for copy in await api.scan("outbox")]
+    first, second, third = (message for message in messages if message.recipient == "journal@example.net")
+    assert first.idempotency_key == third.idempotency_key != second.idempotency_key
+    assert orjson.dumps(first.properties["dsn"]) == b'{"notify":"NEVER"}'
+
+
+async def test_archive_has_stored_attachments_and_message_id_of_sent_mail(start, tmp_path):
+    storage, data = make_store(tmp_path), b"x" * 600_000
+    api = await start("--smtp-archive=journal", f"--storage-address={storage}", "--storage-total-threshold=1MB")
+    attachment = {"name": "a.bin", "data": base64.b64encode(data).decode()}
+    await api.inject(OFFER | {"mime": OFFER["mime"] | {"attachments": [attachment]}})
+    sent, _ = await api.scan("outbox")
+    async with connect(api.address, storage=storage) as queues, await anext(queues.consume("journal")) as archived:
+        assert ("key" in archived, archived["size"]) == (True, len(archived.content))
+        assert [file.content for file in archived.attachments] == [data]
+        assert archived.email()["Message-ID"] == parse_as_delivered(sent)["Message-ID"]
+
+
+async def test_template_is_archived_unrendered_if_rendered_copies_are_too_large(start, monkeypatch):
+    monkeypatch.setattr(submission, "MAX_TOTAL_BYTES", 5000)
+    api = await start("--smtp-archive=journal")
+    message = OFFER | {"mime": {"text": "{$x}" * 50}, "data": {"x": "x" * 100}}
+    assert (await api.inject(message)).status_code == 202
+    assert [orjson.loads(copy.body)["mime"] for copy in await api.scan("journal")] == [message["mime"]] * 2
+
+
+@pytest.mark.parametrize(
+    ("mime", "has_store", "is_accepted"),
+    [("\r\n" + "x" * 9000, False, False), ("\r\n" + "x" * 9000, True, True), ({"text": "x" * 9000}, True, False)],
+    ids=["no store", "stored", "template"],
+)
+async def test_dry_run_applies_size_limit_of_real_request(start, tmp_path, monkeypatch, mime, has_store, is_accepted):
+    monkeypatch.setattr(submission, "MAX_TOTAL_BYTES", 10_000)
+    api = await start(*([f"--storage-address={make_store(tmp_path)}"] if has_store else []))
+    assert (await api.http.post("inject?dry_run=true", json=OFFER | {"mime": mime})).is_success == is_accepted
+    assert list(tmp_path.glob("store/??/*")) == []
+    assert (await api.inject(OFFER | {"mime": mime})).is_success == is_accepted
