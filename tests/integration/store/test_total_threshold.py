@@ -117,7 +117,7 @@ def test_consumer_script_finds_message_store_created_by_mtaq_init_without_config
     lines = (directory / "mtaq.conf").read_text().splitlines()
     options = dict(line.split(": ") for line in lines if line.startswith("storage-"))
     relay = start_relay(stack, directory, command="receive", **{k.replace("-", "_"): v for k, v in options.items()})
-    send(relay, 100, 2)
+    send(relay, 100, 11)
     with connect(relay.options["rabbitmq-address"]) as queues:
         message = next(queues.consume("inbox"))
         assert "key" in message
