@@ -101,11 +101,20 @@ class Broker(Protocol):
             TooLarge: The message exceeds the broker's size limit.
         """
 
-    def consume(self, queue: str, *, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> Consumer:
+    def consume(
+        self,
+        queue: str,
+        *,
+        prefetch: int,
+        on_message: Callable[[QueueDelivery], None],
+        on_late: Callable[[QueueDelivery], None] | None = None,
+    ) -> Consumer:
         """Call *on_message* for each message, with at most *prefetch* unacknowledged.
 
         The callback runs in the event loop and must not block; it can acknowledge at any time. Consumption resumes
         after a reconnect, and unacknowledged messages are redelivered.
+
+        Messages that were on their way when the consumer stopped are requeued, or passed to *on_late* to be settled.
         """
 
     async def scan(

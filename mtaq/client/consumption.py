@@ -94,8 +94,10 @@ class Consumption:
         self._retry_delays_s = retry_delays_s
         self._message_factory = message_factory
         self.unacked = UnackedMessages()
-        self._isolation = Isolation(put, broker, queue, dead, self.unacked, max_suspects=prefetch or DEFAULT_PREFETCH)
-        self._prefetch_buffer = PrefetchBuffer(broker, queue, prefetch, self.unacked)
+        self._isolation = Isolation(
+            put, broker, queue, dead, self.unacked, close=self.abandon, max_suspects=prefetch or DEFAULT_PREFETCH
+        )
+        self._prefetch_buffer = PrefetchBuffer(broker, queue, prefetch, self.unacked, self._isolation.requeue_unused)
         self._forward_window = ForwardWindow(
             forward or (lambda item: put(item.queue, item.queue_message)), self._handle_forward_failure
         )
@@ -220,6 +222,14 @@ class Consumption:
         # Acknowledge first: a quorum queue can ignore acks that follow many requeues just before the channel closes.
         await self._forward_window.drain()
         await self._requeue_prefetched()
+        await self._isolation.drain()
+
+    async def abandon(self) -> None:
+        """Like ``aclose``, but also return the messages that the script has not settled, because it is exiting."""
+        await self.aclose()
+        for delivery in self.unacked.snapshot():
+            if delivery.is_handed_out:
+                self._isolation.requeue_abandoned(delivery)
         await self._isolation.drain()
 
     def raise_forward_error(self) -> None:

@@ -7,7 +7,8 @@ A dead process reports nothing, so the evidence is what the broker redelivers, w
 3. If the script dies then, that suspect is the first message to be redelivered. It is republished with a higher count,
    so the others overtake it, and dead-lettered at ``MAX_CRASHES``.
 
-A suspect that the script returns in an orderly way loses its count.
+Brokers may redeliver a requeued message just as they do after a crash. A script that exits in an orderly way therefore
+republishes its suspects instead, and the one that it was processing loses its count.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ import logging
 import os
 import signal
 import threading
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from types import FrameType
+from typing import Any
 
 from mtaq.broker import Broker
 from mtaq.client.unacked import TrackedDelivery, UnackedMessages
@@ -44,6 +46,7 @@ class Isolation:
     """Decides when one consumer's script may have a redelivered message or a suspect.
 
     Args:
+        close: Stops the consumer and returns all of its messages.
         max_suspects: How many consecutive messages may become suspects. A scan makes a whole queue look redelivered.
     """
 
@@ -55,6 +58,7 @@ class Isolation:
         dead_letter_queue: str,
         unacked: UnackedMessages,
         *,
+        close: Callable[[], Coroutine[Any, Any, None]],
         max_suspects: int,
     ) -> None:
         self._publish = publish
@@ -62,6 +66,7 @@ class Isolation:
         self._queue = queue
         self._dead_letter_queue = dead_letter_queue
         self._unacked = unacked
+        self._close = close
         self._max_suspects = max_suspects
         self._lock = asyncio.Lock()
         self._admitting_count = 0
@@ -95,26 +100,40 @@ class Isolation:
                     return False
                 if self._is_enabled and (crashes is not None or self._suspect is not None):
                     await self._wait_until_idle(stopped)
-                if crashes:
-                    delivery.on_requeue = self._start_release
                 if stopped.is_set() or delivery.is_stale:
-                    delivery.requeue()
+                    self.requeue_unused(delivery)
                     return False
                 self._suspect = None if crashes is None else delivery
-                if crashes == MAX_CRASHES - 1:
+                if crashes is not None:
+                    delivery.on_requeue = self._start_release
                     loop = asyncio.get_running_loop()
                     delivery.on_sigterm = functools.partial(loop.call_soon_threadsafe, self._start_exit, delivery)
                 return True
         except BaseException:
-            delivery.requeue()
+            self.requeue_unused(delivery)
             raise
         finally:
             self._admitting_count -= 1
 
     def requeue_unused(self, delivery: TrackedDelivery) -> None:
         """Return a prefetched message. A suspect is republished, because its redelivery might count as a crash."""
-        if (crashes := _get_crashes(delivery)) and delivery.is_unacked:
+        if (crashes := _get_crashes(delivery)) is not None and delivery.is_unacked:
             self._releases.start(self._release(delivery, {CRASHES_HEADER: crashes}))
+        else:
+            delivery.requeue()
+
+    def requeue_abandoned(self, delivery: TrackedDelivery) -> None:
+        """Return a message that the script left unsettled when it exited.
+
+        The cause may be the message or an outage. From the second time, the message therefore becomes a suspect, so
+        that it cannot block other mail, but no crash is counted.
+        """
+        is_suspect = _get_crashes(delivery) is not None
+        if is_suspect and delivery.on_requeue is None:  # it is already being republished
+            return
+        delivery.is_handed_out, delivery.on_requeue = False, None
+        if is_suspect or delivery.redelivered:
+            self._releases.start(self._release(delivery, {CRASHES_HEADER: 0}))
         else:
             delivery.requeue()
 
@@ -186,34 +205,53 @@ class Isolation:
     def _start_exit(self, delivery: TrackedDelivery) -> None:
         if delivery.on_requeue is not None:
             delivery.requeue()
-        self._exit_task = asyncio.create_task(self.drain())
+        self._exit_task = asyncio.create_task(self._close())
         self._exit_task.add_done_callback(lambda _: os.kill(os.getpid(), signal.SIGTERM))
 
 
 def release_on_sigterm(delivery: QueueDelivery) -> None:
-    """During a suspect's last try, delay SIGTERM until it is requeued, so that a deployment does not count as a crash.
+    """Delay SIGTERM until a suspect is requeued, so that a deployment does not count as a crash.
 
-    This does nothing for other messages, or outside the main thread.
+    A script that handles the signal itself may finish the message, except on the suspect's last try: if it hangs, the
+    SIGKILL that follows would dead-letter the message. Only the main thread can do this.
     """
-    if not isinstance(delivery, TrackedDelivery) or (on_sigterm := delivery.on_sigterm) is None:
+    if not isinstance(delivery, TrackedDelivery) or delivery.on_sigterm is None:
         return
-    previous_handler = signal.getsignal(signal.SIGTERM)
-    if threading.current_thread() is not threading.main_thread() or previous_handler in (None, signal.SIG_IGN):
+    if threading.current_thread() is not threading.main_thread():
         return
-    script_task = _get_current_task()
+    handler = signal.getsignal(signal.SIGTERM)
+    if isinstance(handler, _SigtermHandler):  # shared, because there can be thousands of suspects
+        handler.watch(delivery)
+    elif handler is signal.SIG_DFL or (callable(handler) and _get_crashes(delivery) == MAX_CRASHES - 1):
+        signal.signal(signal.SIGTERM, _SigtermHandler(handler, delivery))
 
-    def handle(signum: int, frame: FrameType | None) -> None:
-        signal.signal(signum, previous_handler)
-        if delivery.is_unacked:
-            on_sigterm()
-            if script_task is not None and _get_current_task() is script_task:
-                raise asyncio.CancelledError  # the script is blocking the event loop
-        elif callable(previous_handler):
-            previous_handler(signum, frame)
+
+class _SigtermHandler:
+    """Returns the suspects that the script is processing, and then passes the signal on to the previous handler."""
+
+    def __init__(self, previous: Callable[[int, FrameType | None], Any] | int, delivery: TrackedDelivery) -> None:
+        self._previous = previous
+        self._pid = os.getpid()
+        self._tasks = {delivery: _get_current_task()}
+
+    def watch(self, delivery: TrackedDelivery) -> None:
+        """Add a suspect that the current task is about to process."""
+        self._tasks = {each: task for each, task in self._tasks.items() if each.is_unacked}
+        if not callable(self._previous) or _get_crashes(delivery) == MAX_CRASHES - 1:
+            self._tasks[delivery] = _get_current_task()
+
+    def __call__(self, signum: int, frame: FrameType | None) -> None:
+        signal.signal(signum, self._previous)
+        for delivery, task in self._tasks.items():
+            if delivery.is_unacked and delivery.on_sigterm is not None and os.getpid() == self._pid:  # not a fork
+                delivery.on_sigterm()
+                if task is not None and _get_current_task() is task:
+                    raise asyncio.CancelledError  # the script is blocking the event loop
+                return
+        if callable(self._previous):
+            self._previous(signum, frame)
         else:
             signal.raise_signal(signum)
-
-    signal.signal(signal.SIGTERM, handle)
 
 
 def _get_current_task() -> object:

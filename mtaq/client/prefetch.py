@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
+from collections.abc import Callable
 
 from mtaq.broker import Broker
 from mtaq.broker.port import Consumer
@@ -28,9 +29,18 @@ class PrefetchBuffer:
 
     Args:
         prefetch: A fixed prefetch count. ``None`` starts at ``DEFAULT_PREFETCH`` and applies the byte limit.
+        requeue: Returns a message that arrives after its consumer was stopped.
     """
 
-    def __init__(self, broker: Broker, queue: str, prefetch: int | None, unacked: UnackedMessages) -> None:
+    def __init__(
+        self,
+        broker: Broker,
+        queue: str,
+        prefetch: int | None,
+        unacked: UnackedMessages,
+        requeue: Callable[[TrackedDelivery], None],
+    ) -> None:
+        self._requeue = requeue
         self._unacked = unacked
         self._broker = broker
         self._queue = queue
@@ -61,7 +71,12 @@ class PrefetchBuffer:
     def start(self) -> None:
         """Start consuming."""
         self.is_started = True
-        self._consumer = self._broker.consume(self._queue, prefetch=self._prefetch_count, on_message=self._receive)
+        self._consumer = self._broker.consume(
+            self._queue,
+            prefetch=self._prefetch_count,
+            on_message=self._receive,
+            on_late=lambda delivery: self._requeue(self._unacked.track(delivery)),
+        )
 
     async def stop(self) -> None:
         """Stop consuming. Buffered messages stay in the buffer."""

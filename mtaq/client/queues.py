@@ -80,7 +80,7 @@ async def connect(
         try:
             yield queues
         finally:
-            await queues.drain()
+            await queues.close()
         queues.raise_forward_error()
     finally:
         await broker.close()
@@ -357,6 +357,12 @@ class Queues:
         """Stop consuming, and wait until every forwarded message is confirmed or requeued."""
         for consumption in self._consumptions:
             await consumption.aclose()
+
+    async def close(self) -> None:
+        """Drain, and return the messages that the script has not settled. ``connect`` calls this on exit."""
+        await self.drain()
+        for consumption in self._consumptions:
+            await consumption.abandon()
 
     def raise_forward_error(self) -> None:
         """Raise the error from a rejected ``forward``, unless a consumer loop has already raised it."""

@@ -213,6 +213,7 @@ class Queues:
         self._loop = loop
         self._queues = queues
         self._stopping = False
+        self._chunks: dict[Consumption, deque[async_message.Message]] = {}
 
     def declare(self, *queues: str, dead: str = "dead") -> None:
         """Create missing queues; see ``mtaq.client.Queues.declare``."""
@@ -269,7 +270,7 @@ class Queues:
                 self._loop.run(consumption.aclose())
 
     def _iterate(self, consumption: Consumption) -> Iterator[async_message.Message]:
-        chunk: deque[async_message.Message] = deque()
+        chunk = self._chunks[consumption] = deque()
         try:
             while self._loop.run(_fetch_chunk(consumption, chunk)):
                 release_on_sigterm(chunk[0].consumed)
@@ -280,8 +281,17 @@ class Queues:
                     elif not message.consumed.is_stale:  # otherwise the broker redelivers it
                         yield message
         finally:
-            while chunk and self._loop.is_open:
+            self._requeue_chunk(self._chunks.pop(consumption))
+
+    def _requeue_chunk(self, chunk: deque[async_message.Message]) -> None:
+        with contextlib.suppress(IndexError):  # the chunk is empty; another thread may be taking from it
+            while self._loop.is_open:
                 chunk.popleft().requeue()
+
+    def requeue_prefetched(self) -> None:
+        """Return the messages that open iterators have fetched but not yielded. ``connect`` calls this on exit."""
+        for chunk in self._chunks.copy().values():
+            self._requeue_chunk(chunk)
 
     def results(
         self, queue: str = "results", **options: Unpack[async_queues.ConsumeOptions]
@@ -364,10 +374,11 @@ def connect(
     loop = _LoopThread()
     connection = async_queues.connect(address, timeout_s=timeout_s, verify=verify, storage=storage)
     try:
-        queues = loop.run(connection.__aenter__())
+        queues = Queues(loop, loop.run(connection.__aenter__()))
         try:
-            yield Queues(loop, queues)
+            yield queues
         finally:
+            queues.requeue_prefetched()
             loop.run(connection.__aexit__(None, None, None))
     finally:
         loop.close()

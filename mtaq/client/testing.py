@@ -222,7 +222,14 @@ class _MemoryBroker:
         published.delay = timedelta(seconds=delay_s)
         self.published[queue].append(published)
 
-    def consume(self, queue: str, *, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> _MemoryQueue:
+    def consume(
+        self,
+        queue: str,
+        *,
+        prefetch: int,
+        on_message: Callable[[QueueDelivery], None],
+        on_late: Callable[[QueueDelivery], None] | None = None,
+    ) -> _MemoryQueue:
         consumer = self._queues[queue]
         consumer.on_message = on_message
         waiting, consumer.waiting = consumer.waiting, []

@@ -141,12 +141,19 @@ class EmbeddedBroker:
         publish = Publish(queue, priority, delay_s, encode_properties(message), message.body)
         await self._committer.execute(publish, timeout_s=timeout_s, size_bytes=size_bytes)
 
-    def consume(self, queue: str, *, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> EmbeddedConsumer:
+    def consume(
+        self,
+        queue: str,
+        *,
+        prefetch: int,
+        on_message: Callable[[QueueDelivery], None],
+        on_late: Callable[[QueueDelivery], None] | None = None,
+    ) -> EmbeddedConsumer:
         """Call *on_message* for each message, with at most *prefetch* unacknowledged.
 
         If the queue does not exist yet, consumption starts once it is declared.
         """
-        consumer = EmbeddedConsumer(self._committer, queue, prefetch, on_message)
+        consumer = EmbeddedConsumer(self._committer, queue, prefetch, on_message, on_late)
         self._committer.post(StartConsuming(consumer.subscription))
         return consumer
 
@@ -227,10 +234,12 @@ class EmbeddedConsumer:
         queue: str,
         prefetch: int,
         on_message: Callable[[QueueDelivery], None],
+        on_late: Callable[[QueueDelivery], None] | None,
     ) -> None:
         self.subscription = Subscription(queue, prefetch, self._deliver)
         self._committer = committer
         self._on_message = on_message
+        self._on_late = on_late
         self._stopped = False
 
     def _deliver(self, rows: Sequence[QueueRow]) -> None:
@@ -239,10 +248,11 @@ class EmbeddedConsumer:
             loop.call_soon(self._deliver_one, row)  # separate callbacks isolate failures
 
     def _deliver_one(self, row: QueueRow) -> None:
-        if self._stopped:
+        callback = self._on_late if self._stopped else self._on_message
+        if callback is None:
             self._committer.post(Settle(row.id, requeue=True))
         else:
-            self._on_message(EmbeddedMessage(self._committer, self.subscription.queue, row))
+            callback(EmbeddedMessage(self._committer, self.subscription.queue, row))
 
     async def stop(self) -> None:
         """Stop consuming. Delivered messages can be acknowledged until the broker is closed."""

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from mtaq.broker.address import RabbitMQAddress
 from mtaq.broker.options import BrokerOptions
 from mtaq.broker.port import NO_HEADERS, Consumer, ScanSelector
-from mtaq.broker.rabbitmq.consume import RabbitMQConsumer
+from mtaq.broker.rabbitmq.consume import OnMessage, RabbitMQConsumer
 from mtaq.broker.rabbitmq.content import MAX_INFLATION_RATIO
 from mtaq.broker.rabbitmq.delivery_limit import DeliveryLimitGuard
 from mtaq.broker.rabbitmq.fanout import FanoutSubscription, broadcast
@@ -113,7 +114,14 @@ class RabbitMQBroker:
         """Create and verify the queues, with a one-minute timeout."""
         return await self._topology.declare(queues)
 
-    def consume(self, queue: str, *, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> Consumer:
+    def consume(
+        self,
+        queue: str,
+        *,
+        prefetch: int,
+        on_message: Callable[[QueueDelivery], None],
+        on_late: Callable[[QueueDelivery], None] | None = None,
+    ) -> Consumer:
         """See ``Broker.consume``. A missing queue is retried until it exists.
 
         If there is an urgent queue, it gets a quarter of *prefetch*, and at least one message.
@@ -121,7 +129,7 @@ class RabbitMQBroker:
         consumer = UrgentFirstConsumer(
             self._consume_link,
             self._urgent_queues,
-            self._create_consumer,
+            functools.partial(self._create_consumer, on_late=on_late),
             queue,
             prefetch=prefetch,
             on_message=on_message,
@@ -130,13 +138,14 @@ class RabbitMQBroker:
         return consumer
 
     def _create_consumer(
-        self, queue: str, prefetch: int, on_message: Callable[[QueueDelivery], None]
+        self, queue: str, prefetch: int, on_message: OnMessage, *, on_late: OnMessage | None
     ) -> RabbitMQConsumer:
         return RabbitMQConsumer(
             self._consume_link,
             queue,
             prefetch=prefetch,
             on_message=on_message,
+            on_late=on_late,
             limit_bytes=MAX_INFLATION_RATIO * self._options.max_size_bytes,
             settle_within_s=self._options.settle_within_s,
         )

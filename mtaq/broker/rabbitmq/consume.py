@@ -225,11 +225,13 @@ class RabbitMQConsumer:
         on_message: OnMessage,
         limit_bytes: int,
         settle_within_s: float,
+        on_late: OnMessage | None = None,
     ) -> None:
         self._link = link
         self.queue = queue
         self._prefetch = min(prefetch, _MAX_PREFETCH)
         self._on_message = on_message
+        self._on_late = on_late
         self._limit_bytes = limit_bytes
         self._settle_within_s = settle_within_s
         self._consumer_tag = f"mtaq.{uuid.uuid4()}"
@@ -367,11 +369,12 @@ class RabbitMQConsumer:
         self._dispatch(message)
 
     def _dispatch(self, message: RabbitMQMessage) -> None:
-        if self._stopping:
+        callback = self._on_late if self._stopping else self._on_message
+        if callback is None:
             message.requeue()
             return
         try:
-            self._on_message(message)
+            callback(message)
         except Exception as error:  # a callback bug must not stop the consumer
             report_error(f"error while handling a message from {self.queue}", error)
 

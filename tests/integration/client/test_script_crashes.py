@@ -32,6 +32,12 @@ def process(message):
         print("hanging", flush=True)
         time.sleep(message["hang"])
     message.forward(outbox)
+
+def check(message):
+    if message.get("exit") == "exception":
+        raise ConnectionRefusedError("the database is down")
+    if message.get("exit") == "sys.exit":
+        sys.exit(1)
 """
 ASYNC_MAIN = """
 async def main():
@@ -43,6 +49,20 @@ async def main():
 asyncio.run(main())
 """
 SCRIPTS = {
+    "manual": """
+with sync.connect(address) as queues:
+    messages = queues.consume(inbox, dead=dead)  # still open when the connection closes
+    for message in messages:
+        check(message)
+        queues.publish(outbox, message)
+        message.ack()
+""",
+    "manual-async": """
+async def work(messages):
+    async for message in messages:
+        check(message)
+"""
+    + ASYNC_MAIN.replace("{tasks}", "1"),
     "sync": """
 with sync.connect(address) as queues:
     {setup}
@@ -182,6 +202,68 @@ async def test_graceful_script_restarts_do_not_dead_letter_messages(request, tmp
                 (await anext(client.consume(inbox, dead=dead))).requeue()
         assert await queues.is_empty("dead")
         assert sorted(ids(await queues.take("inbox", 2))) == ["srv.1", "srv.2"]
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "embedded",
+        pytest.param("quorum", marks=[pytest.mark.rabbitmq, pytest.mark.both_brokers]),
+        on_rabbitmq("classic"),
+    ],
+)
+async def test_outage_is_not_counted_as_crashes(request, tmp_path, kind):
+    async with open_queues(request, tmp_path, kind) as queues:
+        await queues.put("inbox", map(mail, range(3)))
+        for _ in range(4 * MAX_CRASHES):
+            with contextlib.suppress(ConnectionRefusedError):
+                async with connect(queues.address) as client, asyncio.timeout(MAX_WAIT_S):
+                    await anext(client.consume(queues.names["inbox"], dead=queues.names["dead"]))
+                    raise ConnectionRefusedError
+        assert await queues.is_empty("dead")
+        assert sorted(ids(await queues.take("inbox", 3))) == ["srv.0", "srv.1", "srv.2"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "style", "how"),
+    [
+        ("embedded", "manual", "exception"),
+        ("embedded", "manual-async", "sys.exit"),
+        on_rabbitmq("quorum", "manual", "sys.exit"),
+        on_rabbitmq("classic", "manual-async", "exception"),
+    ],
+)
+async def test_orderly_exit_on_last_try_does_not_dead_letter_message(request, tmp_path, kind, style, how):
+    async with open_queues(request, tmp_path, kind) as queues:
+        await put(queues, mail(1, exit=how), {CRASHES_HEADER: MAX_CRASHES - 1})
+        async with running(queues, style) as process, asyncio.timeout(MAX_WAIT_S):
+            assert await process.wait() == 1
+        [message] = await queues.take("inbox", 1)
+        assert not message.headers.get(CRASHES_HEADER)
+
+
+@pytest.mark.parametrize("kind", ["embedded", on_rabbitmq("quorum")])
+async def test_message_that_always_ends_script_with_exception_does_not_block_other_mail(request, tmp_path, kind):
+    async with open_queues(request, tmp_path, kind) as queues:
+        await queues.put("inbox", [mail(0, exit="exception"), mail(1), mail(2)])
+        for _ in range(3):
+            async with running(queues, "manual") as process, asyncio.timeout(MAX_WAIT_S):
+                await process.wait()
+        assert sorted(ids(await queues.take("outbox", 2))) == ["srv.1", "srv.2"]
+        assert ids(await queues.take("inbox", 1)) == ["srv.0"]
+
+
+@pytest.mark.parametrize(("kind", "style"), [("embedded", "sync"), on_rabbitmq("quorum", "tasks")])
+async def test_unhandled_sigterm_leaves_no_suspect_to_be_blamed(request, tmp_path, kind, style):
+    async with open_queues(request, tmp_path, kind) as queues:
+        for number in range(3):
+            await put(queues, mail(number, hang=1000), {CRASHES_HEADER: 0})
+        async with running(queues, style) as process, asyncio.timeout(MAX_WAIT_S):
+            await process.stdout.readline()
+            process.send_signal(signal.SIGTERM)
+            assert await process.wait() == -signal.SIGTERM
+        messages = await queues.take("inbox", 3)
+        assert not any(message.interruptions and CRASHES_HEADER in message.headers for message in messages)
 
 
 @pytest.mark.rabbitmq
