@@ -7,7 +7,7 @@ timeout, and every failure is a ``BrokerError``.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, Protocol
 
@@ -152,6 +152,23 @@ class Broker(Protocol):
 
         Raises:
             BrokerUnavailable: The broker is down or did not respond.
+        """
+
+    async def register_queues(self, queues: Collection[str]) -> None:
+        """Make *queues* known to ``list_queues`` in every process. Without names, only create the registry.
+
+        Raises:
+            BrokerError: The broker is unavailable, or its user lacks permission.
+        """
+
+    async def list_queues(self, *, allow_cached: bool = False) -> Sequence[str]:
+        """Return the registered queues that still exist; on the embedded queue, all queues.
+
+        Args:
+            allow_cached: Whether a recent result will do, for callers that poll.
+
+        Raises:
+            BrokerError: The registry could not be read completely.
         """
 
     async def inspect(self, queue: str) -> QueueDepth | None:

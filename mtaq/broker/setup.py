@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Iterable
 
 from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import EmbeddedAddress, parse_addresses
 from mtaq.broker.health import MAX_RECONNECT_DELAY_S, MIN_RECONNECT_DELAY_S, PROBE_QUEUE, OutageLog, connect_with_retry
 from mtaq.broker.port import Broker
 from mtaq.config import Settings
-from mtaq.model.errors import BrokerUnavailable, TopologyMismatch
-from mtaq.model.queue_message import QueueDepth, QueueSpec
+from mtaq.model.errors import BrokerError, BrokerUnavailable, TopologyMismatch
+from mtaq.model.queue_message import QueueDepth, QueueSpec, is_outbox_subqueue
 from mtaq.telemetry.event_types import QUEUE_FEW_MEMBERS
 from mtaq.telemetry.events import EventLog
 
@@ -96,6 +97,24 @@ async def inspect_script_queues(settings: Settings, broker: Broker) -> dict[str,
     return dict(zip(names, await asyncio.gather(*map(broker.inspect, names)), strict=True))
 
 
+def select_custom_queues(settings: Settings, registered_queues: Iterable[str]) -> list[str]:
+    """Return the *custom* queues: those that are registered or in ``storage-queues``, except for the relay's own."""
+    names = {*registered_queues, *settings.storage.storage_queues} - {spec.name for spec in required_queues(settings)}
+    return sorted(name for name in names if not is_outbox_subqueue(name, settings.queues.rabbitmq_outbox))
+
+
+async def fetch_custom_depths(
+    settings: Settings, broker: Broker, registered_queues: Iterable[str]
+) -> dict[str, QueueDepth]:
+    """Return the depths of the custom queues, for display. Missing and inaccessible queues are left out."""
+    depths: dict[str, QueueDepth] = {}
+    for name in select_custom_queues(settings, registered_queues):
+        with contextlib.suppress(BrokerError):
+            if (depth := (await broker.depths([name]))[name]) is not None:
+                depths[name] = depth
+    return depths
+
+
 def archive_queues(settings: Settings) -> list[str]:
     """Return the ``smtp-archive`` queues of all ports."""
     archives = [options.smtp_archive for options in (settings.reception, *settings.ports.values())]
@@ -126,6 +145,8 @@ async def prepare_queues(settings: Settings, events: EventLog) -> None:
             if settings.queues.rabbitmq_declare and not is_embedded(settings):
                 with contextlib.suppress(TopologyMismatch):  # the probe queue is optional
                     await broker.declare([PROBE_QUEUE])
+                with contextlib.suppress(BrokerError):  # so is the registry, which scripts may not be allowed to create
+                    await broker.register_queues(())
             break
         except BrokerUnavailable as error:
             outage_log.record_down(broker, str(error))

@@ -26,6 +26,7 @@ from mtaq.client.forwarding import Publication
 from mtaq.client.mail import build_outbox_messages
 from mtaq.client.message import Message
 from mtaq.client.prefetch import DEFAULT_PREFETCH
+from mtaq.client.registration import QueueRegistrar
 from mtaq.client.renamed import renamed_arguments
 from mtaq.client.reporter import StatusReporter
 from mtaq.client.results import DeliveryResult
@@ -130,9 +131,13 @@ class Queues:
         self._timeout_s = timeout_s
         self._consumptions: list[Consumption] = []
         self._stopping = False
+        is_rabbitmq = options is not None and not isinstance(options.addresses, EmbeddedAddress)
+        self._registrar = QueueRegistrar(broker) if is_rabbitmq else None
 
     async def declare(self, *queues: str, dead: str = "dead") -> None:
         """Create the given queues and their dead-letter queue. Existing queues are left as they are.
+
+        The relay learns of these queues, as it does of every queue that a script publishes to.
 
         Raises:
             BrokerError: A name is invalid, or the broker user may not declare queues.
@@ -145,13 +150,17 @@ class Queues:
             for name in dict.fromkeys((dead, *queues))
         ]
         missing_specs = [spec for spec in specs if not await self._exists(spec.name)]
-        if not missing_specs:
-            return
+        if missing_specs:
+            await self._create(missing_specs)
+        if self._registrar is not None and (missing_specs or any(self._registrar.is_due(spec.name) for spec in specs)):
+            await self._registrar.register(*(spec.name for spec in specs))
+
+    async def _create(self, specs: Sequence[QueueSpec]) -> None:
         assert self._options is not None
         broker = open_broker(replace(self._options, declare=True))
         await broker.start()
         try:
-            created_queues = await broker.declare(missing_specs)
+            created_queues = await broker.declare(specs)
         finally:
             await broker.close()
         if created_queues and not isinstance(self._options.addresses, EmbeddedAddress):
@@ -350,6 +359,9 @@ class Queues:
     async def publish_encoded(self, queue: str, queue_message: QueueMessage, *, delay_s: float = 0.0) -> None:
         """Publish an already encoded queue message."""
         await self._broker.publish(queue, queue_message, timeout_s=self._timeout_s, delay_s=delay_s)
+        # Only outboxes support delays. They are left out to spare short-lived senders a second publish.
+        if self._registrar is not None and queue != "outbox" and not delay_s and self._registrar.is_due(queue):
+            await self._registrar.register(queue)
 
     put = publish_encoded  # former name
 
@@ -363,6 +375,8 @@ class Queues:
         await self.drain()
         for consumption in self._consumptions:
             await consumption.abandon()
+        if self._registrar is not None:
+            await self._registrar.close()
 
     def raise_forward_error(self) -> None:
         """Raise the error from a rejected ``forward``, unless a consumer loop has already raised it."""

@@ -12,11 +12,11 @@ from datetime import datetime, timedelta
 
 from mtaq.broker.embedded.broker import EmbeddedBroker
 from mtaq.broker.port import Broker
-from mtaq.broker.setup import is_embedded, required_queues
+from mtaq.broker.setup import is_embedded, required_queues, select_custom_queues
 from mtaq.config import Settings
 from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS, QueuedMail
 from mtaq.model.errors import BrokerError, StoreError
-from mtaq.model.queue_message import RESULT_TYPE, ScannedMessage
+from mtaq.model.queue_message import RESULT_TYPE, QueueDepth, ScannedMessage
 from mtaq.model.times import parse_time, utc_now
 from mtaq.store.content import MessageStore
 from mtaq.store.lifetime import Retention, find_referenced_names, group_entries, make_marker_name
@@ -85,22 +85,31 @@ async def _read_queues(
     if isinstance(broker, EmbeddedBroker):
         await broker.read_all(on_message_body)
         return
-    await broker.scan(
-        outbox,
-        lambda scanned_message: on_message_body(scanned_message.body),
-        delayed=True,
-        republish_headers=REPUBLISH_HEADERS,
-    )
-    for queue in queues:
-        depth = depths[queue]
-        if depth is None:
-            continue
+
+    async def read_delayed(queue: str) -> None:
+        await broker.scan(
+            queue, lambda message: on_message_body(message.body), delayed=True, republish_headers=REPUBLISH_HEADERS
+        )
+
+    async def read(queue: str, depth: QueueDepth) -> None:
+        if queue != outbox and depth.delayed:
+            await read_delayed(queue)
         seen_count, oldest_received_at = await _read_queue(broker, queue, on_message_body)
         if not depth.consumers and seen_count < depth.ready:
             raise BrokerError(f"queue {queue} is being read by another command")
         if queue != outbox and depth.consumers and oldest_received_at is not None and oldest_received_at < cutoff:
             # A hung consumer holds even older messages, which no scan can see.
             raise BrokerError(f"the consumer of queue {queue} has fallen behind by more than max-delivertime")
+
+    await read_delayed(outbox)
+    for queue in queues:
+        if (depth := depths[queue]) is not None:
+            await read(queue, depth)
+    for queue in select_custom_queues(settings, await broker.list_queues()):
+        if queue not in queues:
+            if (depth := (await broker.depths([queue]))[queue]) is None:  # a deleted queue is not listed
+                raise BrokerError(f"queue {queue}, which a script uses, is unavailable")
+            await read(queue, depth)
 
 
 async def _read_queue(

@@ -8,10 +8,12 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from mtaq.broker.address import EmbeddedAddress, RabbitMQAddress, parse_addresses
 from mtaq.broker.connect import connection
 from mtaq.broker.port import Broker
+from mtaq.broker.rabbitmq.registry import REGISTRY_QUEUE
 from mtaq.broker.setup import MIN_QUORUM_MEMBERS, required_queues
 from mtaq.config import Settings
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.diagnostics.rabbitmq_policies import check_policies
+from mtaq.diagnostics.store_sweep import check_swept_queues
 from mtaq.model.errors import AccessRefused, BrokerError, TopologyMismatch
 from mtaq.model.queue_message import QueueDepth, QueueSpec
 
@@ -30,13 +32,15 @@ async def check_broker(settings: Settings) -> AsyncIterator[Finding]:
             for finding in (
                 *await _check_topology(settings, broker, depths),
                 *await _check_replicas(settings, broker, names),
+                *await check_swept_queues(settings, broker),
             ):
                 yield finding
     except BrokerError as error:
         yield Finding(ERROR, str(error), "mtaq config show rabbitmq-address")
         return
     if isinstance(address, RabbitMQAddress):
-        for finding in await check_policies(settings, address, names):
+        registry = [REGISTRY_QUEUE] if settings.storage.storage_address else []
+        for finding in await check_policies(settings, address, [*names, *registry]):
             yield finding
 
 

@@ -196,7 +196,7 @@ def test_documented_log_events_and_fields_exist(page: Path) -> None:
 
 
 #: File and queue names that look like Python names.
-NOT_NAMES = {"mtaq.conf", "mtaq.conf.example", "mtaq.cluster", "mtaq.trial"}
+NOT_NAMES = {"mtaq.conf", "mtaq.conf.example", "mtaq.cluster", "mtaq.trial", "mtaq.queues", "mtaq.queues.lock"}
 #: Queue names and other identifiers that look like events.
 NOT_EVENTS = {"outbox.urgent", "message.envelope", "message.recipient", "message.content", "message.queue",
               "message.text", "message.html", "message.attachments",

@@ -12,8 +12,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
+from typing import cast
 
 import orjson
 
@@ -22,6 +23,7 @@ from mtaq.broker.embedded.operations import (
     BodyPage,
     CountMessages,
     Declare,
+    ListQueues,
     OperationResult,
     Publish,
     QueueOperation,
@@ -193,6 +195,13 @@ class EmbeddedBroker:
             depth = await self._committer.execute(CountMessages(queue), timeout_s=_TIMEOUT_S)
             depths[queue] = depth if isinstance(depth, QueueDepth) else None
         return depths
+
+    async def register_queues(self, queues: Collection[str]) -> None:
+        """Do nothing, since the embedded queue can list its queues."""
+
+    async def list_queues(self, *, allow_cached: bool = False) -> Sequence[str]:
+        """Return the names of all queues."""
+        return cast(list[str], await self._committer.execute(ListQueues(), timeout_s=_TIMEOUT_S))
 
     async def inspect(self, queue: str) -> QueueDepth | None:
         """See ``Broker.inspect``."""

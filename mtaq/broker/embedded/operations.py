@@ -153,10 +153,16 @@ class CountMessages(NamedTuple):
     include_unacked: bool = False
 
 
-OperationResult = bool | int | Sequence[ScannedRow] | BodyPage | QueueDepth | None
+@dataclass(frozen=True, slots=True)
+class ListQueues:
+    """List the names of all queues."""
+
+
+OperationResult = bool | int | list[str] | Sequence[ScannedRow] | BodyPage | QueueDepth | None
 
 QueueOperation = (
     ListMessages
+    | ListQueues
     | ReadBodies
     | MoveMessages
     | RemoveMessages
@@ -185,6 +191,7 @@ class OperationBatch:
             | StopConsuming
             | ReleaseAll
             | ListMessages
+            | ListQueues
             | ReadBodies
             | MoveMessages
             | RemoveMessages

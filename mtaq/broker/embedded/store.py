@@ -26,6 +26,7 @@ from mtaq.broker.embedded.operations import (
     CountMessages,
     Declare,
     ListMessages,
+    ListQueues,
     MoveMessages,
     OperationBatch,
     OperationResult,
@@ -259,6 +260,8 @@ class QueueStore:
                 return self._declare(connection, queues) if create else self._verify_queues(connection, queues)
             case CountMessages(queue, include_unacked):
                 return (tables.inspect if include_unacked else tables.depth)(connection, queue, self._clock.now())
+            case ListQueues():
+                return sorted(tables.queue_ids(connection))
             case ListMessages() as request:
                 return self._list_messages(connection, request)
             case ReadBodies(after, limit):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from mtaq.broker.address import RabbitMQAddress
@@ -24,6 +24,7 @@ from mtaq.broker.rabbitmq.link import AmqpLink
 from mtaq.broker.rabbitmq.log_filter import install_log_filter
 from mtaq.broker.rabbitmq.management import ManagementApi
 from mtaq.broker.rabbitmq.publish import Publisher
+from mtaq.broker.rabbitmq.registry import QueueRegistry
 from mtaq.broker.rabbitmq.scan import QueueScanner, ScanRequest
 from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.broker.rabbitmq.unacked import UnackedInspector
@@ -66,6 +67,7 @@ class RabbitMQBroker:
         api = ManagementApi.locate(options.addresses, options.management_url, verify=options.verify)
         status_link = AmqpLink(options.addresses, options, "status")
         self._unacked_inspector = UnackedInspector(status_link, self._topology, api, options)
+        self._registry = QueueRegistry(self._publish_link, self._consume_link, status_link, options)
         self._consumers: list[UrgentFirstConsumer] = []
         self._subscriptions: list[FanoutSubscription] = []
 
@@ -190,6 +192,14 @@ class RabbitMQBroker:
                 )
                 depths[urgent_queue(queue)] = await self._topology.depth(urgent_queue(queue))
         return depths
+
+    async def register_queues(self, queues: Collection[str]) -> None:
+        """See ``Broker.register_queues``."""
+        await self._registry.register(queues)
+
+    async def list_queues(self, *, allow_cached: bool = False) -> Sequence[str]:
+        """See ``Broker.list_queues``."""
+        return await self._registry.read(allow_cached=allow_cached)
 
     async def inspect(self, queue: str) -> QueueDepth | None:
         """See ``Broker.inspect``."""

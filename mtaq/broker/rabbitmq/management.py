@@ -60,8 +60,8 @@ class ManagementApi:
         parts = urlsplit(self.url)
         return parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
 
-    async def list_queues(self, names: Sequence[str], *, totals_only: bool = False) -> list[QueueInfo]:
-        """Describe the named queues, and their urgent, delay and host queues.
+    async def list_queues(self, names: Sequence[str] | None, *, totals_only: bool = False) -> list[QueueInfo]:
+        """Describe the named queues, and their urgent, delay and host queues; ``None`` describes all queues.
 
         *totals_only* gets the message counts from the queues themselves, since the statistics may be stale or disabled.
 
@@ -69,7 +69,7 @@ class ManagementApi:
             OSError: The request failed, or the response is not a list of queues.
         """
         address = self.address
-        pattern = rf"^({'|'.join(map(re.escape, names))})(\.urgent|\.(delay|host)\..*)?$"
+        pattern = ".*" if names is None else build_name_pattern(names)
         headers = {} if "@" in self.url else {"Authorization": basic_auth_header(address.user, address.password)}
         cafile = dict(address.parameters).get("cafile")
         verify: bool | ssl.SSLContext = self.verify
@@ -100,6 +100,11 @@ class ManagementApi:
         except (ValueError, LookupError, TypeError) as error:
             raise OSError("unexpected response") from error
         return queues
+
+
+def build_name_pattern(names: Sequence[str]) -> str:
+    """Return a regular expression for the named queues and their urgent, delay and host queues."""
+    return rf"^({'|'.join(map(re.escape, names))})(\.urgent|\.(delay|host)\..*)?$"
 
 
 def effective_delivery_limit(queue: QueueInfo) -> int | None:

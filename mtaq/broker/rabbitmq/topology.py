@@ -43,6 +43,8 @@ _CLOSE_TIMEOUT_S = 5.0
 #: RabbitMQ reports zero messages and consumers for a quorum queue that takes 250 ms to respond.
 _UNRELIABLE_DEPTH_AFTER_S = 0.2
 _DEPTH_TIMEOUT_S = 60.0
+#: The replies of RabbitMQ and LavinMQ.
+_is_missing_queue = re.compile("no queue|doesn't exist").search
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -239,16 +241,23 @@ class Topology:
             return await self._exists(Queue.Declare(queue=binding.destination, passive=True))
         return True
 
-    async def depth(self, queue: str) -> QueueDepth | None:
-        """Return the depth of *queue*, excluding its delay queues, or ``None`` if it does not exist."""
+    async def depth(self, queue: str, *, strict: bool = False) -> QueueDepth | None:
+        """Return the depth of *queue*, excluding its delay queues, or ``None`` if it does not exist.
+
+        RabbitMQ also reports a queue whose node is down as not found. With *strict*, that raises ``BrokerUnavailable``.
+        """
         with translate_errors(f"cannot inspect queue {queue}"):
             async with self._lock, asyncio.timeout(_DEPTH_TIMEOUT_S):
                 while True:
                     started_at = time.monotonic()
                     try:
                         reply = await self._call_rpc(f"queue {queue!r}", Queue.Declare(queue=queue, passive=True))
-                    except ChannelNotFoundEntity:
+                    except ChannelNotFoundEntity as error:
+                        if strict and not _is_missing_queue(str(error)):
+                            raise
                         return None
+                    except ValueError as error:  # RabbitMQ allows more characters than AMQP does
+                        raise AccessRefused(f"queue {queue!r}: mtaq cannot read a queue with this name") from error
                     assert isinstance(reply, Queue.DeclareOk)
                     depth = QueueDepth(reply.message_count or 0, reply.consumer_count or 0)
                     if depth.ready or depth.consumers or time.monotonic() - started_at < _UNRELIABLE_DEPTH_AFTER_S:

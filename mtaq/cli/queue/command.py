@@ -17,7 +17,7 @@ from mtaq.cli.helpers import add_command, make_argument_type, print_rows
 from mtaq.cli.message_file import read_messages
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue import export, move
-from mtaq.cli.queue.helpers import run_with_broker
+from mtaq.cli.queue.helpers import find_custom_queues, run_with_broker
 from mtaq.cli.queue.requeue import parse_limit
 from mtaq.cli.terminal import sanitize_text
 from mtaq.config import Settings
@@ -74,11 +74,12 @@ def list_queues(args: argparse.Namespace) -> int:
 
 
 async def _fetch_depths(settings: Settings, broker: Broker) -> list[dict[str, Any]]:
-    """Return a row for each configured queue."""
+    """Return a row for each configured queue, and for each queue that a script has added."""
     from mtaq.broker.setup import inspect_script_queues, required_queues
 
     depths = dict(await broker.depths([spec.name for spec in required_queues(settings)]))
     depths |= await inspect_script_queues(settings, broker)
+    depths |= await find_custom_queues(settings, broker)
     return [{"queue": name, **_build_depth_row(depth)} for name, depth in sorted(depths.items())]
 
 

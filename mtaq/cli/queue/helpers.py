@@ -19,10 +19,23 @@ from mtaq.cli.shared_history import SharedHistory
 from mtaq.cli.terminal import exit_with_error
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, BrokerUnavailable, ConfigError, UnconfirmedPublish
+from mtaq.model.queue_message import QueueDepth
 from mtaq.runtime import exits
 from mtaq.runtime.loop import run_in_loop
 
 T = TypeVar("T")
+
+
+async def find_custom_queues(settings: Settings, broker: Broker) -> dict[str, QueueDepth]:
+    """Return the depths of the scripts' own queues, with a warning if some may be missing."""
+    from mtaq.broker.setup import fetch_custom_depths  # slow to import
+
+    try:
+        registered_queues = await broker.list_queues()
+    except BrokerError as error:
+        print(f"mtaq: your scripts' own queues may be missing: {error}", file=sys.stderr)
+        registered_queues = []
+    return await fetch_custom_depths(settings, broker, registered_queues)
 
 
 def run_with_broker(

@@ -14,7 +14,7 @@ from typing import Any
 from mtaq.broker.port import Broker
 from mtaq.cli.helpers import read_database
 from mtaq.cli.parser import Subparsers
-from mtaq.cli.queue.helpers import run_with_broker
+from mtaq.cli.queue.helpers import find_custom_queues, run_with_broker
 from mtaq.cli.settings import load_or_exit
 from mtaq.cli.shared_history import SharedHistory
 from mtaq.cli.terminal import sanitize_text
@@ -25,6 +25,7 @@ from mtaq.cluster.history import SYNC_INTERVAL_S, shares_history
 from mtaq.config import Settings
 from mtaq.deliver.delays.parking import UNTIL_HEADER
 from mtaq.deliver.delays.requeue import QueuedMail
+from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import ScannedMessage
 from mtaq.model.times import format_time, utc_now
 from mtaq.runtime import exits
@@ -49,7 +50,11 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         subparsers, "trace", _run_trace, "show the full history of a message; exits with 1 if it is not found"
     )
     parser.add_argument("words", metavar="ADDRESS|ID", nargs="*", help="an address, an ID or other search terms")
-    parser.add_argument("--queues", action="store_true", help="also scan the outbox, delay and dead-letter queues")
+    parser.add_argument(
+        "--queues",
+        action="store_true",
+        help="also scan the outbox, delay and dead-letter queues, and your scripts' own queues",
+    )
     parser.add_argument(
         "--log", dest="logs", metavar="FILE", action="append", default=[], help=("also search this log file")
     )
@@ -132,7 +137,7 @@ def _search_logs(paths: Sequence[Path], query: Query) -> list[Record]:
 
 
 async def _search_queues(settings: Settings, broker: Broker, query: Query) -> list[dict[str, Any]]:
-    """Find matching messages in the outbox, its delay queues and the dead-letter queue."""
+    """Find matching messages in the outbox, its delay queues, the dead-letter queue and the scripts' own queues."""
     outbox, dead_letter_queue = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
     rows: list[dict[str, Any]] = []
     search_strings = [text.encode() for text in list_prefilter_strings(query)]
@@ -149,6 +154,11 @@ async def _search_queues(settings: Settings, broker: Broker, query: Query) -> li
     await broker.scan(outbox, visit, delayed=True)
     await broker.scan(outbox, visit)
     await broker.scan(dead_letter_queue, visit)
+    for queue in await find_custom_queues(settings, broker):
+        try:
+            await broker.scan(queue, visit)
+        except BrokerError as error:  # the broker user may not be allowed to read it
+            print(sanitize_text(f"mtaq: cannot search queue {queue}: {error}"), file=sys.stderr)
     return rows
 
 
@@ -172,7 +182,12 @@ def _build_queued_row(mail: QueuedMail) -> dict[str, Any]:
 
 
 def _format_location(row: dict[str, Any]) -> str:
-    return f"{row['queue']}: {row['reason'] or row['cause']}" + (f" until {row['until']}" if row["until"] else "")
+    reason = row["reason"] or row["cause"]
+    return (
+        str(row["queue"])
+        + ("" if reason == "other" else f": {reason}")
+        + (f" until {row['until']}" if row["until"] else "")
+    )
 
 
 def _is_suppressed(settings: Settings, recipient: str) -> bool:

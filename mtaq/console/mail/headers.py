@@ -67,6 +67,7 @@ async def find_queued_message(state: ConsoleState, row: MessageRow) -> tuple[str
         queues_to_search = [
             *((name, False) for name in sorted(get_script_queue_names(state.settings))),
             queues_to_search[1],
+            *((name, False) for name in state.queues.custom_names),
         ]
     queued_messages: list[QueuedMail] = []
 

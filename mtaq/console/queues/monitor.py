@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 
 from mtaq.broker.port import Broker
-from mtaq.broker.setup import create_broker, inspect_script_queues, required_queues
+from mtaq.broker.setup import create_broker, fetch_custom_depths, inspect_script_queues, required_queues
 from mtaq.config import Settings
 from mtaq.console.pace import Pace
 from mtaq.model.errors import BrokerError, BrokerUnavailable
@@ -23,11 +23,12 @@ _HISTORY_MINUTES = 60
 
 
 class QueueMonitor:
-    """Polls the depths of the configured queues.
+    """Polls the depths of the configured queues and of the scripts' own queues.
 
     Attributes:
         broker: The console's broker connection, also used for queue operations.
-        names: The queue names.
+        names: The names of the configured queues.
+        custom_names: The names of the scripts' own queues.
         depths: The depth of each queue; empty before the first poll.
         unavailable_since: When the broker became unreachable, or ``None`` if it is up.
         last_error: The reason for the latest outage.
@@ -42,6 +43,8 @@ class QueueMonitor:
         self._settings = settings
         self._connection_attempted = asyncio.Event()
         self.names = [spec.name for spec in required_queues(settings)]
+        self.custom_names: list[str] = []
+        self._registered_queues: Sequence[str] = ()
         self._samples: deque[tuple[float, dict[str, int]]] = deque(maxlen=_HISTORY_MINUTES * 60 // POLL_INTERVAL_S)
 
     async def run(self) -> None:
@@ -67,11 +70,20 @@ class QueueMonitor:
             if self.broker.state is BrokerState.DOWN:
                 raise BrokerUnavailable(self.broker.failure_reason)
             depths = await self.broker.depths(self.names)
-            self.depths = {**depths, **await inspect_script_queues(self._settings, self.broker)}
+            script_depths = await inspect_script_queues(self._settings, self.broker)
+            self.depths = {**depths, **script_depths, **await self.refresh_custom_queues(allow_cached=True)}
             self.unavailable_since = None
             self._samples.append((time.time(), {name: total_depth(depth) for name, depth in self.depths.items()}))
         except BrokerError as error:
             self._mark_unavailable(str(error))
+
+    async def refresh_custom_queues(self, *, allow_cached: bool = False) -> Mapping[str, QueueDepth]:
+        """Update ``custom_names``, and return the depths of those queues."""
+        with contextlib.suppress(BrokerError):  # the last list will do; `mtaq doctor` reports a lasting failure
+            self._registered_queues = await self.broker.list_queues(allow_cached=allow_cached)
+        depths = await fetch_custom_depths(self._settings, self.broker, self._registered_queues)
+        self.custom_names = list(depths)
+        return depths
 
     async def _connect(self) -> None:
         while True:

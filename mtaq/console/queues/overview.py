@@ -35,7 +35,7 @@ QueueRole = Literal["inbox", "outbox", "waiting", "results", "dead", "other"]
 
 
 def build_queue_list(state: ConsoleState, dead_letter_groups: list[DeadLetterGroup], now: int) -> QueueList:
-    """Return the status of all configured queues. *dead_letter_groups* holds the dead letters grouped by reason."""
+    """Return the status of all known queues. *dead_letter_groups* holds the dead letters grouped by reason."""
     queue_options = state.settings.queues
     rows: list[QueueSummary] = []
     for name, depth in state.queues.depths.items() if state.queues.unavailable_since is None else ():

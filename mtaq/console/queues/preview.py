@@ -30,7 +30,7 @@ BROKER_TIMEOUT_S = 10.0
 async def read_queue(
     state: ConsoleState, name: str, *, delayed: bool, limit: int, include_content: bool
 ) -> QueueMessages | None:
-    """Return the first *limit* messages in a queue, or ``None`` if the queue is not configured.
+    """Return the first *limit* messages in a queue, or ``None`` if the queue is unknown.
 
     Args:
         delayed: Whether to read delayed messages instead of ready ones.
@@ -41,10 +41,11 @@ async def read_queue(
         TimeoutError: The broker did not respond in time.
     """
     require_broker(state)
-    if name not in state.queues.names:
-        return None
     scanned: list[ScannedMessage] = []
     async with asyncio.timeout(BROKER_TIMEOUT_S):
+        is_known = name in (*state.queues.names, *state.queues.custom_names)
+        if not is_known and name not in await state.queues.refresh_custom_queues():
+            return None
         depth = (await state.queues.broker.depths([name]))[name]
         await state.queues.broker.scan(name, scanned.append, delayed=delayed, limit=limit)
     bodies = await read_stored_bodies(scanned, state.settings.storage) if include_content else [b""] * len(scanned)

@@ -22,7 +22,7 @@ from mtaq.config import load
 from mtaq.diagnostics.smtp import check_ports
 from mtaq.diagnostics.source_ips import check_ptr
 from mtaq.dns.resolver import Resolver, ResolverOptions
-from mtaq.model.queue_message import QueueSpec
+from mtaq.model.queue_message import QueueMessage, QueueSpec
 from mtaq.smtp import codes
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
@@ -169,6 +169,18 @@ async def peek_repeatedly(node: RabbitNode, management: str, queue: str) -> list
     return seen
 
 
+async def fill_custom_queues(address: str) -> None:
+    broker = open_broker(BrokerOptions(addresses=parse_addresses(address)))
+    await broker.start()
+    try:
+        await broker.declare([QueueSpec(name=name) for name in ("registered", "empty", "unregistered")])
+        await broker.register_queues(["registered"])
+        for name in ("registered", "unregistered"):
+            await broker.publish(name, QueueMessage(body=b"{}", type="test"), timeout_s=60)
+    finally:
+        await broker.close()
+
+
 @pytest.fixture
 def managed() -> Iterator[tuple[RabbitNode, str]]:
     """A private RabbitMQ node and its management URL; policies would affect other tests on a shared node."""
@@ -214,6 +226,11 @@ def test_doctor_reports_rabbitmq_policies_that_can_delete_mail(
     # Scans use the same API: they survive a very low limit, and leave the order alone under a high one.
     assert set(asyncio.run(peek_repeatedly(node, management, "policies.outbox.urgent"))[-4:]) == {b"a", b"b"}
     assert asyncio.run(peek_repeatedly(node, management, "policies.dead")) == [b"a"] * 12
+    asyncio.run(fill_custom_queues(node.address))
+    relay.options["storage-address"] = str(tmp_path / "store")
+    wait_until(lambda: "unregistered" in broker_report(), "the queue that the sweep does not read")
+    [finding] = [each["text"] for each in doctor_findings(relay)["broker"] if "unregistered" in each["text"]]
+    assert finding.endswith(": unregistered")
     relay.options["rabbitmq-management"] = management.replace("//", "//guest:wrong@")
     assert "denied access" in broker_report()
 

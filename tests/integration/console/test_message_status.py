@@ -21,6 +21,7 @@ import httpx
 import pytest
 
 from mtaq.broker.connect import connection
+from mtaq.client.sync import connect
 from mtaq.config import load
 from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueMessage
 from tests.support.console import ConsoleStack, console_stack
@@ -225,6 +226,17 @@ def test_cancel_by_recipient_keeps_dead_letter_with_same_message_id(operator: Op
     asyncio.run(publish())
     assert results("messages/cancel?dry_run=true", query="to:gil@example.com") == {"gil@example.com": "cancelled"}
     assert results("messages/cancel", ids=["shared"]) == {"gil@example.com": "cancelled", "hal@example.com": "deleted"}
+
+
+def test_queue_that_a_script_declared_is_shown_in_api_and_console(operator: Operator) -> None:
+    settings = load(path=operator.console_stack.relay.configuration, environ={}, overrides=[])
+    with connect(settings.queues.rabbitmq_address[0]) as queues:
+        queues.declare("review")
+        queues.publish("review", {"recipient": "ivy@example.com", "mime": "Subject: held\r\n\r\n"})
+    assert len(operator.get("queues/review/messages")["messages"]) == 1
+    assert "ivy@example.com" in operator.http.get("/queues/review").raise_for_status().text
+    wait_until(lambda: "review" in [queue["name"] for queue in operator.get("queues")["queues"]], "the queue's row")
+    assert operator.http.get("/api/v1/queues/unknown/messages").status_code == 404
 
 
 def test_old_dead_letters_can_be_purged_from_api_and_console(operator: Operator) -> None:

@@ -1,0 +1,219 @@
+"""The registry of the queues that scripts use. AMQP cannot list queues, and a script may share nothing else with mtaq.
+
+The registry is a queue whose messages are JSON arrays of queue names. Scripts append to it. A reader replaces the
+messages with their union, without the queues that have been deleted, and acknowledges them only after the confirm.
+
+A reader hides the messages that it holds from other readers, so readers take turns. Their lock is an exclusive queue,
+which the broker deletes if its owner dies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import AsyncIterator, Collection, Sequence
+from dataclasses import replace
+
+import orjson
+from aiormq.abc import DeliveredMessage
+from aiormq.channel import Channel
+from aiormq.exceptions import ChannelLockedResource
+
+from mtaq.broker.options import BrokerOptions
+from mtaq.broker.rabbitmq.delivery_limit import DEFAULT_RENEWAL_COUNT
+from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S, AmqpLink, translate_errors
+from mtaq.broker.rabbitmq.publish import Publisher
+from mtaq.broker.rabbitmq.topology import DELIVERY_LIMIT, Topology
+from mtaq.model.errors import AccessRefused, BrokerError, BrokerUnavailable, UnconfirmedPublish
+from mtaq.model.queue_message import QueueMessage
+
+REGISTRY_QUEUE = "mtaq.queues"
+LOCK_QUEUE = f"{REGISTRY_QUEUE}.lock"
+LOCK_TIMEOUT_S = 5.0
+#: How many registrations a reader holds at once.
+BATCH_SIZE = 1000
+
+#: The length limit applies if nothing reads the registry. It ignores unacknowledged messages, so readers have room.
+_ARGUMENTS: dict[str, str | int] = {
+    "x-queue-type": "quorum",
+    "x-delivery-limit": DELIVERY_LIMIT,
+    "x-max-length": 100_000,
+    "x-overflow": "reject-publish",
+}
+_TIMEOUT_S = 5.0
+_POLL_INTERVAL_S = 0.02
+#: How long a listing is reused; longer if the delivery count could not be reset, since a policy may limit it.
+_CACHE_S, _CACHE_AFTER_FAILED_WRITE_S = 15.0, 900.0
+
+
+class QueueRegistry:
+    """Implements ``Broker.register_queues`` and ``Broker.list_queues``.
+
+    A resource alarm blocks every connection that publishes, so readers write through a *spare_link*.
+    """
+
+    def __init__(
+        self, publish_link: AmqpLink, consume_link: AmqpLink, spare_link: AmqpLink, options: BrokerOptions
+    ) -> None:
+        options = replace(options, exchange="", encoding=None, persistent=True)
+        self._publish_link = publish_link
+        self._consume_link = consume_link
+        self._spare_link = spare_link
+        self._topology = Topology(publish_link, options, unit_s=1.0)
+        self._publisher = Publisher(publish_link, self._topology, options, unit_s=1.0)
+        self._spare_publisher = Publisher(spare_link, self._topology, options, unit_s=1.0)
+        self._read_lock = asyncio.Lock()  # the lock queue excludes only other connections
+        self._cached_names: list[str] = []
+        self._cached_until = -math.inf
+
+    async def register(self, names: Collection[str]) -> None:
+        """See ``Broker.register_queues``."""
+        if names:
+            with contextlib.suppress(UnconfirmedPublish):  # first, because the user may not be allowed to declare
+                await _append(self._publisher, names)
+                return
+        if await self._topology.depth(REGISTRY_QUEUE) is None:
+            async with _open_channel(self._publish_link) as channel, asyncio.timeout(RPC_TIMEOUT_S):
+                await channel.queue_declare(REGISTRY_QUEUE, durable=True, arguments=dict(_ARGUMENTS))
+        if names:
+            await _append(self._publisher, names)
+
+    async def read(self, *, allow_cached: bool) -> list[str]:
+        """See ``Broker.list_queues``."""
+        async with self._read_lock:
+            try:
+                depth = await self._topology.depth(REGISTRY_QUEUE, strict=True)
+            except AccessRefused:  # newer versions don't tell a restricted user whether a queue exists
+                return []
+            if depth is None:
+                return []
+            if not allow_cached or time.monotonic() >= self._cached_until:
+                self._cached_until = time.monotonic() + _CACHE_S
+                await self._consume_link.open()
+                async with self._lock():
+                    self._cached_names = sorted(await self._read_and_compact())
+            return self._cached_names
+
+    @contextlib.asynccontextmanager
+    async def _lock(self) -> AsyncIterator[None]:
+        deadline = time.monotonic() + LOCK_TIMEOUT_S
+        try:
+            while not await self._try_lock():
+                if time.monotonic() >= deadline:
+                    raise BrokerUnavailable(f"queue {REGISTRY_QUEUE} is being read by another command")
+                await asyncio.sleep(5 * _POLL_INTERVAL_S)
+            yield
+        finally:
+            with contextlib.suppress(BrokerError):  # another connection owns it, or it went with ours
+                async with _open_channel(self._consume_link) as channel, asyncio.timeout(_TIMEOUT_S):
+                    await channel.queue_delete(LOCK_QUEUE)
+
+    async def _try_lock(self) -> bool:
+        async with _open_channel(self._consume_link) as channel, asyncio.timeout(RPC_TIMEOUT_S):
+            try:
+                await channel.queue_declare(LOCK_QUEUE, exclusive=True, arguments={"x-queue-type": "classic"})
+            except ChannelLockedResource:
+                return False
+        return True
+
+    async def _read_and_compact(self) -> set[str]:
+        depth = await self._topology.depth(REGISTRY_QUEUE, strict=True)
+        if depth is None:
+            return set()
+        if depth.consumers:
+            raise BrokerUnavailable(f"queue {REGISTRY_QUEUE} is being read by another program")
+        names: set[str] = set()
+        remaining_count, kept_count, is_rewriting = depth.ready, 0, True
+        try:
+            async with _open_channel(self._consume_link) as channel:
+                while remaining_count:
+                    batch = await _fetch(channel, min(remaining_count, BATCH_SIZE))
+                    remaining_count -= len(batch)
+                    registered_names = {name for message in batch for name in _decode(message.body)}
+                    new_names = {name for name in registered_names - names if await self._may_exist(name)}
+                    names |= new_names
+                    is_compact = depth.ready == 1 and new_names == registered_names and not _needs_renewal(batch[0])
+                    is_rewriting = is_rewriting and not is_compact and await self._try_rewrite(new_names)
+                    if is_rewriting:  # this covers all earlier messages too
+                        await channel.basic_ack(max(message.delivery_tag or 0 for message in batch), multiple=True)
+                    kept_count += bool(new_names) if is_rewriting else len(batch)
+        finally:
+            await self._wait_until_requeued(kept_count)
+        return names
+
+    async def _may_exist(self, name: str) -> bool:
+        try:
+            return await self._topology.depth(name, strict=True) is not None
+        except BrokerError:
+            return True
+
+    async def _try_rewrite(self, names: Collection[str]) -> bool:
+        try:
+            if names:
+                await self._spare_link.open()
+                await _append(self._spare_publisher, names)
+        except BrokerError:
+            self._cached_until = time.monotonic() + _CACHE_AFTER_FAILED_WRITE_S
+            return False
+        return True
+
+    async def _wait_until_requeued(self, count: int) -> None:
+        """Wait until the next reader would see the messages that this one held."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_TIMEOUT_S):
+                while (depth := await self._topology.depth(REGISTRY_QUEUE)) and (  # noqa: ASYNC110  # AMQP has no signal
+                    depth.consumers or depth.ready < count
+                ):
+                    await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+@contextlib.asynccontextmanager
+async def _open_channel(link: AmqpLink) -> AsyncIterator[Channel]:
+    channel = await link.channel(confirms=False)
+    try:
+        with translate_errors(f"cannot use queue {REGISTRY_QUEUE}"):
+            yield channel
+    finally:
+        with contextlib.suppress(BrokerError), translate_errors("closing a channel"):
+            async with asyncio.timeout(_TIMEOUT_S):
+                await channel.close()
+
+
+async def _append(publisher: Publisher, names: Collection[str]) -> None:
+    message = QueueMessage(body=orjson.dumps(sorted(names)), type=REGISTRY_QUEUE)
+    await publisher.publish(REGISTRY_QUEUE, message, timeout_s=_TIMEOUT_S)
+
+
+async def _fetch(channel: Channel, count: int) -> Sequence[DeliveredMessage]:
+    """Take exactly *count* messages, without acknowledging them."""
+    messages: asyncio.Queue[DeliveredMessage] = asyncio.Queue()
+    async with asyncio.timeout(RPC_TIMEOUT_S):
+        await channel.basic_qos(prefetch_count=count)
+        reply = await channel.basic_consume(REGISTRY_QUEUE, messages.put)
+        batch = [await messages.get() for _ in range(count)]
+        assert reply.consumer_tag is not None
+        await channel.basic_cancel(reply.consumer_tag)
+    return batch
+
+
+def _needs_renewal(message: DeliveredMessage) -> bool:
+    """Return whether a registration is approaching the delivery limit that a policy may have set."""
+    count = (message.header.properties.headers or {}).get("x-delivery-count")
+    return isinstance(count, int) and count >= DEFAULT_RENEWAL_COUNT
+
+
+def _decode(body: bytes) -> list[str]:
+    """Return the queue names in a registration, ignoring anything else."""
+    try:
+        names = orjson.loads(body)
+    except orjson.JSONDecodeError:
+        return []
+    if not isinstance(names, list):
+        return []
+    return [
+        name
+        for name in names
+        if isinstance(name, str) and 0 < len(name.encode()) < 256 and name not in (REGISTRY_QUEUE, LOCK_QUEUE)
+    ]
