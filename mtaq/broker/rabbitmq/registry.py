@@ -32,7 +32,7 @@ from mtaq.model.queue_message import QueueMessage
 REGISTRY_QUEUE = "mtaq.queues"
 LOCK_QUEUE = f"{REGISTRY_QUEUE}.lock"
 LOCK_TIMEOUT_S = 5.0
-#: How many registrations a reader holds at once.
+#: How many registrations a reader fetches at once. A quorum queue limits each consumer to 2,000.
 BATCH_SIZE = 1000
 
 #: The length limit applies if nothing reads the registry. It ignores unacknowledged messages, so readers have room.
@@ -42,7 +42,7 @@ _ARGUMENTS: dict[str, str | int] = {
     "x-max-length": 100_000,
     "x-overflow": "reject-publish",
 }
-_TIMEOUT_S = 5.0
+_TIMEOUT_S, _READ_TIMEOUT_S = 5.0, 120.0
 _POLL_INTERVAL_S = 0.02
 #: How long a listing is reused; longer if the delivery count could not be reset, since a policy may limit it.
 _CACHE_S, _CACHE_AFTER_FAILED_WRITE_S = 15.0, 900.0
@@ -124,21 +124,20 @@ class QueueRegistry:
             return set()
         if depth.consumers:
             raise BrokerUnavailable(f"queue {REGISTRY_QUEUE} is being read by another program")
-        names: set[str] = set()
-        remaining_count, kept_count, is_rewriting = depth.ready, 0, True
+        registered_names: set[str] = set()
+        kept_count, last_tag, needs_renewal = 0, 0, False
         try:
-            async with _open_channel(self._consume_link) as channel:
-                while remaining_count:
-                    batch = await _fetch(channel, min(remaining_count, BATCH_SIZE))
-                    remaining_count -= len(batch)
-                    registered_names = {name for message in batch for name in _decode(message.body)}
-                    new_names = {name for name in registered_names - names if await self._may_exist(name)}
-                    names |= new_names
-                    is_compact = depth.ready == 1 and new_names == registered_names and not _needs_renewal(batch[0])
-                    is_rewriting = is_rewriting and not is_compact and await self._try_rewrite(new_names)
-                    if is_rewriting:  # this covers all earlier messages too
-                        await channel.basic_ack(max(message.delivery_tag or 0 for message in batch), multiple=True)
-                    kept_count += bool(new_names) if is_rewriting else len(batch)
+            async with _open_channel(self._consume_link) as channel, asyncio.timeout(_READ_TIMEOUT_S):
+                while depth is not None and depth.ready:  # not a fixed count: a new message may overtake the others
+                    for message in await _fetch(channel, min(depth.ready, BATCH_SIZE)):
+                        registered_names.update(_decode(message.body))
+                        needs_renewal = needs_renewal or _needs_renewal(message)
+                        kept_count, last_tag = kept_count + 1, max(last_tag, message.delivery_tag or 0)
+                    depth = await self._topology.depth(REGISTRY_QUEUE, strict=True)
+                names = {name for name in registered_names if await self._may_exist(name)}
+                if (kept_count > 1 or needs_renewal or names != registered_names) and await self._try_rewrite(names):
+                    kept_count = 1 if names else 0
+                    await channel.basic_ack(last_tag, multiple=True)
         finally:
             await self._wait_until_requeued(kept_count)
         return names
