@@ -60,12 +60,14 @@ _MBOX_LINE = re.compile(rb">?From [^\n]*\n")
 _CHARSET_WORD = re.compile(rb"charset", re.IGNORECASE)
 #: Charsets in which bytes below 128 are always ASCII. Others are converted to UTF-8.
 _is_ascii_compatible = re.compile(r"utf-8|ascii|iso8859-\d+|cp125\d|koi8-[ru]").fullmatch
-# Follows HTML's tokenization rules from every possible tag start.
-has_long_tag = re.compile(
-    r"<[A-Za-z][^\t\n\f />]*+(?:[\t\n\f /]*+[^\t\n\f />][^\t\n\f />=]*+"
-    r"(?>(?:[\t\n\f ]*+=[\t\n\f ]*+(?:\"[^\"]*+\"?|'[^']*+'?|[^\t\n\f >]*+))?))"
-    rf"{{{MAX_ATTRIBUTES}}}"
-).search
+# These follow HTML's tokenization rules. The group matches if a tag has too many attributes.
+_ATTRIBUTE = (
+    r"[\t\n\f /]*+[^\t\n\f />][^\t\n\f />=]*+"
+    r"(?>(?:[\t\n\f ]*+=[\t\n\f ]*+(?:\"[^\"]*+\"?|'[^']*+'?|[^\t\n\f >]*+))?)"
+)
+_find_tags = re.compile(
+    rf"<(?=([A-Za-z][^\t\n\f />]*+(?:{_ATTRIBUTE}){{0,{MAX_ATTRIBUTES - 1}}}(?P<excess>{_ATTRIBUTE})?[\t\n\f /]*+))"
+).finditer
 
 _STRUCTURAL_TAGS = {
     "p", "br", "hr", "div", "span", "h1", "h2", "h3", "h4", "h5", "h6", "b", "strong", "i", "em", "u", "s", "sub",
@@ -345,5 +347,18 @@ def _is_within_parser_limits(text: str) -> bool:
         len(text) <= MAX_CHARACTERS
         and text.count("<") <= MAX_TAGS
         and text.count("&") <= MAX_REFERENCES
-        and not has_long_tag(text)
+        and not _has_complex_tags(text)
     )
+
+
+def _has_complex_tags(text: str) -> bool:
+    """Return whether a tag has too many attributes, or unclosed tags overlap too much to find out in linear time.
+
+    Every possible tag start is tried, because only a parser knows which are inside comments or attribute values.
+    """
+    remaining_chars = 10 * len(text) + 100_000
+    for tag in _find_tags(text):
+        remaining_chars -= tag.end(1) - tag.start(1)
+        if tag["excess"] or remaining_chars < 0:
+            return True
+    return False

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from mtaq.mime import sanitize
 from mtaq.mime.sanitize import Level, sanitize_html
 from tests.conformance.vectors import mime_samples
+from tests.support.cost import assert_linear_time
 from tests.support.mail_readers import READERS
 
 EVIL = b"<script>alert(1)</script><p onclick=x>hello</p>"
@@ -327,6 +328,11 @@ def test_html_over_complexity_limits_is_escaped_as_text(html: bytes) -> None:
     assert body.startswith(b"<pre>")
     assert body.endswith(b"</pre>")
     assert body.count(b"<") == 2
+
+
+@pytest.mark.parametrize("piece", [b"<b" + b"x" * 22, b"<a/b=", b"<a b='<a c=\"'"])
+def test_unclosed_tags_take_linear_time(piece: bytes) -> None:
+    assert_linear_time(sanitize_html, lambda count: html_message(piece * count), 4000)
 
 
 def test_html_nested_beyond_depth_limit_is_neutralized() -> None:
