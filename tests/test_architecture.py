@@ -64,8 +64,6 @@ KEPT_TO = {
     "checkdmarc": {"diagnostics"},
     "tnefparse": {"mime"},
     "compressed_rtf": {"mime"},
-    "inscriptis": {"mime"},
-    "lxml": {"mime"},
     "quotequail": {"mime"},
     "fastapi": {"console"},
     "starlette": {"console"},

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from mtaq.mime import tnef
 from mtaq.mime.describe import Attachment, PartReader
-from mtaq.mime.markup import text_of_html
+from mtaq.mime.markup import Budget, text_of_html
 from mtaq.mime.transfer import decode_body
 
 
@@ -29,6 +29,7 @@ class Body:
         #: Grouped by their ``multipart/alternative``; any other part has its own group.
         self._alternatives: dict[int, list[_BodyPart]] = {}
         self._tnef_body = _BodyPart("", "")
+        self._has_read_tnef = False
         reader = PartReader(content)
         for entity, group in reader.iter_leaves():
             data = decode_body(content[entity.body_start : entity.end], entity.encoding)
@@ -44,7 +45,9 @@ class Body:
 
     def _add_tnef(self, container: Attachment) -> None:
         files, has_all_files = tnef.unpack(container.content)
-        body = None if any(self._tnef_body) else tnef.read_body(container.content)
+        # Decoding RTF is slow, so only one body is read per message.
+        body = None if self._has_read_tnef else tnef.read_body(container.content)
+        self._has_read_tnef = True
         if body is not None:
             self._tnef_body = _BodyPart(*body)
         if body is None or not has_all_files or not (files or any(body)):
@@ -54,8 +57,9 @@ class Body:
     @cached_property
     def text(self) -> str:
         """The plain text, converted from the HTML where there is no plain alternative; empty if there is neither."""
-        text = "\n".join(filter(None, map(_choose_text, self._alternatives.values())))
-        return text if text.strip() else _choose_text([self._tnef_body])
+        budget = Budget()
+        text = "\n".join(filter(None, (_choose_text(parts, budget) for parts in self._alternatives.values())))
+        return text if text.strip() else _choose_text([self._tnef_body], budget)
 
     @cached_property
     def html(self) -> str:
@@ -71,6 +75,6 @@ class Body:
         return remove_quotes(self.text)
 
 
-def _choose_text(parts: list[_BodyPart]) -> str:
+def _choose_text(parts: list[_BodyPart], budget: Budget) -> str:
     text = "\n".join(part.text for part in parts if part.text)
-    return text if text.strip() else "\n".join(text_of_html(part.html) for part in parts if part.html)
+    return text if text.strip() else "\n".join(text_of_html(part.html, budget) for part in parts if part.html)

@@ -7,8 +7,10 @@ and ``gb2312`` means GB 18030. The result has no lone surrogates, so it is alway
 from __future__ import annotations
 
 import codecs
+import encodings.aliases
 import functools
 import itertools
+import pkgutil
 import re
 
 from mtaq.mime.vendor_charsets import decode_with_extensions
@@ -123,7 +125,20 @@ def _normalize_name(name: str) -> str:
     return _ALIASES.get(name, name)
 
 
+@functools.cache
+def _list_codec_names() -> frozenset[str]:
+    modules = (module.name for module in pkgutil.iter_modules(encodings.__path__))
+    return frozenset(map(_strip_punctuation, (*encodings.aliases.aliases, *modules)))
+
+
+def _strip_punctuation(name: str) -> str:
+    return re.sub("[^a-z0-9]+", "", name.lower())
+
+
 def _find_codec_name(name: str) -> str | None:
+    # Python tries to import each unknown name, which is slow, and then remembers it for ever.
+    if _strip_punctuation(name) not in _list_codec_names():
+        return None
     try:
         b" ".decode(name, "replace")
         return codecs.lookup(name).name.replace("_", "-")

@@ -6,6 +6,7 @@ see different messages.
 
 from __future__ import annotations
 
+import heapq
 import re
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -136,18 +137,30 @@ def find_delimiters(content: bytes | bytearray, boundary: bytes, start: int, end
     The search stops after more than ``MAX_PARTS`` delimiters or ambiguous lines.
     """
     result, dash_boundary = Delimiters([], []), b"--" + boundary
-    position = content.find(dash_boundary, start, end)
-    while position >= 0 and len(result.lines) <= MAX_PARTS and len(result.ambiguous) <= MAX_PARTS:
+    # Only line starts are searched: a boundary can occur millions of times within lines, at each level of nesting.
+    first_line = [start] if content.startswith(dash_boundary, start, end) else []
+    other_lines = (_iter_matches_after(content, line_end, dash_boundary, start, end) for line_end in (b"\n", b"\r"))
+    next_position = start
+    for position in heapq.merge(first_line, *other_lines):
+        if len(result.lines) > MAX_PARTS or len(result.ambiguous) > MAX_PARTS:
+            break
+        if position < next_position:
+            continue
         next_position = position + len(dash_boundary)
         previous_byte = content[position - 1] if position > start else 0x0A
         rest_match = _REST_OF_DELIMITER.match(content, next_position, end)
         if previous_byte == 0x0A and rest_match is not None:
             result.lines.append((position, rest_match.end(), rest_match[1] is not None))
             next_position = rest_match.end()
-        elif previous_byte in b"\r\n":
+        else:
             result.ambiguous.append(position)
-        position = content.find(dash_boundary, next_position, end)
     return result
+
+
+def _iter_matches_after(content: bytes | bytearray, byte: bytes, text: bytes, start: int, end: int) -> Iterator[int]:
+    """Yield each offset at which *text* follows *byte*."""
+    while start := content.find(byte + text, start, end) + 1:
+        yield start
 
 
 def iter_part_spans(content: bytes | bytearray, delimiters: Delimiters, end: int) -> Iterator[tuple[int, int]]:

@@ -16,7 +16,7 @@ _is_quoted = re.compile(r">(?!=|From )").match
 _has_digit = re.compile(r"\d").search
 _has_time_or_address = re.compile(r"\d:\d\d|@").search
 #: An attribution in a language that quotequail does not know: a time, then an address.
-_has_time_and_address = re.compile(r"\d[:.]\d\d.*<[^<>@]+@[^<>@]+>[^<>]{0,40}[:：]$").search
+_has_time_and_address = re.compile(r"(?>.*?\d[:.]\d\d).*<[^<>@]++@[^<>@]++>[^<>]{0,40}[:：]$").match
 _may_start_headers = re.compile(r"[-_]{3}|\*?\w[\w ]{0,15}:").match
 
 
@@ -36,7 +36,10 @@ def remove_quotes(text: str) -> str:
                 continue
             attribution = " ".join(window[:length])
             if _is_known_attribution(attribution) and _has_time_or_address(attribution):
-                break  # the original follows without ">"
+                if any(kept):
+                    break  # the original follows without ">"
+                attribution_end = index + length  # nothing else would remain, so the answer must follow
+                continue
         if _starts_with_headers(window):
             break
         if line.strip() or (kept and kept[-1]):
@@ -57,15 +60,20 @@ def _is_attribution(line: str) -> bool:
 
 
 def _is_known_attribution(line: str) -> bool:
-    return bool((quotequail.unwrap(line) or {}).get("type") == "reply")
+    return _unwrap([line]).get("type") == "reply"
+
+
+def _unwrap(lines: list[str]) -> dict[str, str]:
+    # One of the patterns takes cubic time on angle brackets. It is for attributions without a colon, which we ignore.
+    return quotequail.unwrap("\n".join(lines).replace("<", "(")) or {}
 
 
 def _starts_with_headers(lines: list[str]) -> bool:
     """Return whether *lines* start with the headers of a quoted message, after an optional separator."""
     if not lines or not _may_start_headers(lines[0]):
         return False
-    original = quotequail.unwrap("\n".join(lines)) or {}
-    first_line = quotequail.unwrap("\n".join(lines[1:])) or {}
+    original = _unwrap(lines)
+    if "from" not in original or "subject" not in original or "text_top" in original:
+        return False
     # A line of the reply can look like a header too ("Order: 17"), but then it adds nothing to the result.
-    is_needed = lines[0].startswith(("-", "_")) or first_line.keys() - {"text_top"} != original.keys()
-    return is_needed and "from" in original and "subject" in original and "text_top" not in original
+    return lines[0].startswith(("-", "_")) or _unwrap(lines[1:]).keys() - {"text_top"} != original.keys()

@@ -1,5 +1,6 @@
 """The text, HTML, attachments and reply text of a message."""
 
+import encodings
 from email.message import EmailMessage
 
 import pytest
@@ -8,9 +9,10 @@ from hypothesis import strategies as st
 
 from mtaq.mime.body import Body
 from mtaq.mime.describe import MAX_TEXT_LENGTH
-from mtaq.mime.markup import MAX_TAGS, text_of_html
+from mtaq.mime.markup import MAX_TOKENS, Budget, text_of_html
 from mtaq.mime.quotes import MAX_LINES, remove_quotes
 from mtaq.mime.rtf import extract_rtf
+from tests.support.cost import assert_linear_time
 
 
 def test_extracts_text_html_and_attachments():
@@ -61,6 +63,22 @@ def test_long_text_is_not_truncated():
         ("new<blockquote>a &amp;lt;<blockquote>b</blockquote></blockquote>more", "new\n> a &lt;\n> b\nmore"),
         ('<?xml version="1.0" encoding="koi8-r"?><meta charset="koi8-r">grün', "grün"),
         ("<html><body>one</body></html><p>footer", "one\n\nfooter"),
+        ("<ul><li>a<ol><li>b<li><p>c</ol><li>d<br>e</ul>", "  * a\n     1. b\n\n     2. c\n\n  * d\n    e"),
+        ("a<br><br><br>b<div>c<br></div><div><br></div>d", "a\n\nb\nc\n\nd"),
+        ("<blockquote><p>a<pre>b\r\n  c\n</pre></blockquote>d", "> a\n>\n> b\n>   c\nd"),
+        ('<p style="white-space: pre-wrap">a\nb</p>c\nd', "a\nb\n\nc d"),
+        ("<img alt='a > b' src=x?a=\"b>c <q>d</q>", 'c "d"'),
+        ('<a href="https://x.test/?a=1&copy=2"><div>Pay</div></a>now', "Pay <https://x.test/?a=1&copy=2>\nnow"),
+        ('<a href="https://a.test">1<a href="https://b.test"><img></a> 2', "1 <https://a.test> 2"),
+        ("<head><title/><xml>96</xml><body>my <xml> file", "my file"),
+        ("<div style=display:none><div>a</div>b<br></div>c", "c"),
+        ("<p style=display:none>a<p>b<ul><li style=display:none>c<li>d</ul>", "b\n\n  * d"),
+        ("<table><tr style=display:none><td>a<tr><td style=display:none>b<td>c</table>", "c"),
+        ("<font style=display:none><p>a</font>b<img style=display:none>c", "bc"),
+        ('<p style="display:none;display:block">a<p title="display:none">b', "a\n\nb"),
+        ("<b><blockquote>a</b> b</blockquote>c", "> a b\nc"),
+        ("<div><blockquote><table><td>a</div></table>b</div>c", "> a\n> b\nc"),
+        pytest.param("a&#" + "9" * 5000, "a\ufffd" + "9" * 4980, id="long reference"),
         ("", ""),
     ],
 )
@@ -70,12 +88,61 @@ def test_html_becomes_readable_text(markup, text):
 
 @pytest.mark.parametrize(
     "prefix",
-    ["<font>" * 3000, "<br>" * MAX_TAGS, "<p " + " ".join(f"a{n}" for n in range(600)) + ">"],
-    ids=["depth", "tags", "attributes"],
+    [
+        "<font>" * 3000,
+        "<br>" * 30_000,
+        "<b " + " ".join(f"a{n}=''" for n in range(2000)) + ">",
+        f'<img src="data:image/png;base64,{"A" * 1_000_000}">',
+    ],
+    ids=["depth", "tags", "attributes", "pasted image"],
 )
-def test_html_over_complexity_limits_is_converted_to_text_without_losing_words(prefix):
-    markup = f"<title>T</title><!-- <p>no -->{prefix}12<div>3<b>4</b></div><td>5 &lt; 6</td><td>7"
-    assert text_of_html(markup).split() == ["12", "34", "5", "<", "6", "7"]
+def test_large_html_is_converted_like_small_html(prefix):
+    markup = '<a href="https://x.test">Log</a><p style="display:none">no</p><blockquote>Renew?</blockquote>No &amp; no'
+    assert text_of_html(prefix + markup) == "Log <https://x.test>\n> Renew?\nNo & no"
+
+
+@pytest.mark.parametrize("start", ["<blockquote>", "<p style=display:none>"])
+def test_html_beyond_the_budget_keeps_its_words(start):
+    assert text_of_html(f"{start}<b><b>one</b><td>two<td>three", Budget(3)) == "one two three"
+
+
+def test_all_parts_of_a_message_share_one_budget():
+    part = b"--b\r\nContent-Type: text/html\r\n\r\n" + b"</i>" * (MAX_TOKENS * 2 // 3) + b"a<br>b\r\n"
+    assert Body(b"Content-Type: multipart/mixed; boundary=b\r\n\r\n" + part * 2).text == "a\nb\na b"
+
+
+@pytest.mark.parametrize(
+    "piece",
+    [
+        "<b" + "x" * 22, "<a a=", "<a a='", "<a a", "<!--", "<!", "<", "<style>", "&a", "<b>a</i>", "<td><table></p>",
+        "<ol><li>a", "<blockquote>a<br>", "<a href=http://x.test>a", "<div><b></span>", "<pre>a\n",
+    ],
+)  # fmt: skip
+def test_html_takes_linear_time_and_space(piece):
+    assert_linear_time(text_of_html, lambda count: piece * count, 8000)
+    assert len(text_of_html(piece * 1000)) < 3 * len(piece * 1000)
+
+
+def test_angle_brackets_do_not_slow_down_reply_text():
+    def make_text(size: int) -> str:
+        run = " <" * (size - 2) + "@" * 2 * (size - 2) + ">" * 2 * (size - 2)
+        return f"Note: {run}x\n2026/1/1{run}x\n" * size
+
+    assert_linear_time(remove_quotes, make_text, 32)
+
+
+def test_boundaries_within_lines_do_not_slow_down_nested_parts():
+    def make_message(depth: int) -> bytes:
+        boundaries = [b"a" * length for length in range(depth, 0, -1)]
+        head = b"".join(b"Content-Type: multipart/mixed; boundary=%b\n\n--%b\n" % (each, each) for each in boundaries)
+        return head + b"\nx" + (b"--" + b"a" * 32) * 500 * depth
+
+    assert_linear_time(Body, make_message, 32)
+
+
+def test_unknown_charsets_are_not_remembered():
+    Body(b"Content-Type: text/plain; charset=madeup17\r\n\r\n\xff")
+    assert "madeup17" not in encodings._cache
 
 
 def test_deeply_nested_html_lists_do_not_inflate_extracted_text():
@@ -110,6 +177,8 @@ HEADERS = "From: Support <help@example.com>\nSent: Monday, 2 March 2026 10:00\nT
         ("Yes.\n\nOn Mon, 2 Mar 2026 at 10:00, Support <\nhelp@example.com> wrote:\n\n> Old", "Yes."),
         (f"On 3 March, please.\n{ATTRIBUTION}\n> Old", "On 3 March, please."),
         (f"Yes.\n{ATTRIBUTION}\nOld", "Yes."),
+        (f"{ATTRIBUTION}\n\nThe blue one.", "The blue one."),
+        (f"{ATTRIBUTION}\n\nThe blue one.\n\n{ATTRIBUTION}\nOld", "The blue one."),
         ("Ja.\n\nAm 02.03.26 um 10:00 schrieb Support:\n> Alt", "Ja."),
         ("Oui.\n\nLe 2 mars 2026, Support a écrit\xa0:\n> Vieux", "Oui."),
         ("はい。\n\n2026年3月2日(月) 10:00 Support <help@example.com>:\n> 前", "はい。"),

@@ -200,6 +200,14 @@ def test_message_body_is_read_from_winmail_dat(objects: bytes, text: str, html: 
     assert body.attachments == [("a.txt", "application/octet-stream", b"one")]
 
 
+def test_only_the_first_winmail_dat_is_searched_for_a_body() -> None:
+    part = b"--b\r\nContent-Type: application/ms-tnef\r\nContent-Transfer-Encoding: base64\r\n\r\n%b"
+    first, second = (SIGNATURE + rtf_body(rtf) for rtf in (rb"{\rtf1}", rb"{\rtf1 hello}"))
+    parts = b"".join(part % base64.encodebytes(container) for container in (first, second))
+    body = Body(b"Content-Type: multipart/mixed; boundary=b\r\n\r\n" + parts)
+    assert (body.text, body.attachments[-1].content) == ("", second)
+
+
 def test_text_part_is_preferred_to_its_copy_in_winmail_dat() -> None:
     assert read_mail(SIGNATURE + rtf_body(rb"{\rtf1 hello}"), text=b"Hello").text == "Hello"
 
