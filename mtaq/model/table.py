@@ -1,20 +1,20 @@
 """Read CSV files and plain lists as saved by editors and spreadsheets.
 
 ``decode`` handles small files. ``Table`` streams rows in constant memory and detects the encoding, delimiter and
-header. Ambiguous input is an error rather than a guess.
+header. Doubt about the key column is an error rather than a guess.
 """
 
 from __future__ import annotations
 
 import codecs
 import csv
+import json
 import re
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from difflib import get_close_matches
 from functools import cached_property
 from itertools import chain
-from typing import IO, NamedTuple
+from typing import IO, Any, NamedTuple
 
 #: Maximum line length, in characters.
 MAX_LINE_LENGTH = 5000
@@ -23,6 +23,9 @@ _BLOCK_BYTES = 1 << 16
 _MAX_LINE_BYTES = 4 * MAX_LINE_LENGTH
 _MAX_PREAMBLE_LINES = 50
 _MAX_LINES_PER_CELL = 50
+#: JSON is not streamed.
+_MAX_JSON_BYTES = 64 << 20
+_MAX_JSON_COLUMNS = 100
 _SEPARATORS = ",;\t|"
 _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF32_LE, "utf-32"), (codecs.BOM_UTF32_BE, "utf-32"),
@@ -30,6 +33,8 @@ _BYTE_ORDER_MARKS = (
 )  # fmt: skip
 _FALLBACK_ENCODING = "cp1252"
 _find_separator = re.compile(f"[{_SEPARATORS}]").search
+_is_json = re.compile(rb'(?:\xef\xbb\xbf)?\s*(?:\{\s*"|\[\s*[\]{"])').match
+_find_non_space = re.compile(r"\S").search
 
 
 def encoding_of(head: bytes) -> str | None:
@@ -83,9 +88,10 @@ class Column(NamedTuple):
     Attributes:
         name: The canonical name, used in error messages.
         synonyms: Equivalent names.
-        fallback_names: Names used only if there is no better match. For example, ``address`` is a postal address if the
-            file also has an ``email`` column.
-        ambiguous_pattern: Regular expression for ambiguous names, which are rejected.
+        fallback_names: Names used only if there is no better match, best first. For example, ``address`` is a postal
+            address if the file also has an ``email`` column.
+        ambiguous_pattern: For the key column, a regular expression for unknown names that could be a better match than
+            a fallback name. A file that has both is rejected.
     """
 
     name: str
@@ -119,7 +125,9 @@ class Table:
     """A table delimited by commas, semicolons, tabs or ``|``. The first requested column is the key.
 
     Without a header, columns are read in the requested order, so a plain list works too. Blank lines, ``#`` comments
-    and lines above the header are skipped.
+    and lines above the header are skipped. Unknown columns are ignored, and so are optional columns that occur twice.
+
+    A JSON list of objects, or JSON Lines, is read as a table too; its rows are numbered instead of its lines.
 
     Attributes:
         warnings: Messages for the operator; complete after the last row.
@@ -269,7 +277,13 @@ class Table:
     # Lines
 
     def _read_lines(self, file: IO[bytes]) -> Iterator[_Line]:
-        for line_number, raw_line in enumerate(_split_lines(self._read_utf8_blocks(file)), 1):
+        blocks = self._read_utf8_blocks(file)
+        first_block = next(blocks)
+        blocks = chain([first_block], blocks)
+        if _is_json(first_block) and not self._all_columns:
+            yield from self._read_json(blocks)
+            return
+        for line_number, raw_line in enumerate(_split_lines(blocks), 1):
             text, is_encoding_guessed = _decode_line(raw_line)
             text = text.strip("\r\n\ufeff")
             if line_number == 1 and (match := re.fullmatch('"?sep=(.)"?', text, re.IGNORECASE)):
@@ -277,7 +291,7 @@ class Table:
                 continue
             stripped_text = text.strip()
             is_verbatim = self._all_columns and bool(self._header)
-            if not is_verbatim and (not stripped_text or (stripped_text.startswith("#") and not self._all_columns)):
+            if not is_verbatim and (not stripped_text or self._is_comment(stripped_text)):
                 continue
             if is_encoding_guessed and not self._warned_about_encoding:
                 self._warned_about_encoding = True
@@ -289,6 +303,46 @@ class Table:
             yield _Line(line_number, text, is_encoding_guessed)
 
     _warned_about_encoding = False
+
+    def _is_comment(self, text: str) -> bool:
+        if not text.startswith("#") or self._all_columns:
+            return False
+        # Other columns, such as a name or an order number, can start with "#" too.
+        is_key_first = not self._column_indexes or self._column_indexes[0] == 0
+        return is_key_first or self._find_key(text) is None
+
+    def _read_json(self, blocks: Iterator[bytes]) -> Iterator[_Line]:
+        """Yield a header and the records of a JSON export as CSV lines."""
+        content = bytearray()
+        for block in blocks:
+            content += block
+            if len(content) > _MAX_JSON_BYTES:
+                raise TableError(1, f"a JSON file may have up to {_MAX_JSON_BYTES >> 20} MB; split it, or use CSV")
+        records = [
+            record if isinstance(record, dict) else {self._key_column_name: record}
+            for document in _parse_json_documents(content.decode("utf-8-sig", "replace"))
+            for record in self._find_records(document)
+        ]
+        names = list(dict.fromkeys(chain.from_iterable(records)))
+        if records and not any(map(self._is_key_name, names)):
+            raise TableError(1, f"expected JSON objects with a property named {self._key_column_name}")
+        names = sorted(names, key=lambda name: self._find_column(_normalize_name(name)) is None)[:_MAX_JSON_COLUMNS]
+        if records:
+            yield _Line(1, _join_cells(names), False)
+        known_names = {name for name in names if self._find_column(_normalize_name(name))}
+        for number, record in enumerate(records, 1):
+            cells = [record.get(name) if name in known_names else "-" for name in names]  # others may be long
+            yield _Line(number, _join_cells(cells), False)
+
+    def _find_records(self, document: Any) -> list[Any]:
+        """Return the items of a list, also if it is wrapped as in ``{"items": […]}``, or else the document itself."""
+        if isinstance(document, dict) and not any(map(self._is_key_name, document)):
+            lists = [value for value in document.values() if isinstance(value, list)]
+            return lists[0] if len(lists) == 1 else [document]
+        return document if isinstance(document, list) else [document]
+
+    def _is_key_name(self, name: str) -> bool:
+        return self._find_column(_normalize_name(name)) is self._columns[0]
 
     def _read_utf8_blocks(self, file: IO[bytes]) -> Iterator[bytes]:
         """Yield blocks of the file, converted to UTF-8 if the encoding is known."""
@@ -343,7 +397,8 @@ class Table:
             if self._all_columns:
                 line = self._join_header_lines(line)
             position = self._find_key(line.text)
-            if position is None and self._try_parse_header(line):
+            # A column name such as "user.name" can pass for a key.
+            if (position is None or (position.column > 0 and "@" not in line.text)) and self._try_parse_header(line):
                 return
             preamble.append(line)
             if position is not None:
@@ -394,7 +449,7 @@ class Table:
             candidate_headers,
             key=lambda candidate: sum(self._find_column(_normalize_name(cell)) is not None for cell in candidate[1]),
         )
-        if not any(self._find_column(_normalize_name(cell)) is self._columns[0] for cell in header):
+        if not any(map(self._is_key_name, header)):
             return False
         self._header = [cell.strip() for cell in header]
         self._separator = separator if len(header) > 1 else self._separator
@@ -412,31 +467,31 @@ class Table:
 
     def _find_column_index(self, column: Column, line: _Line) -> int | None:
         normalized_names = [_normalize_name(cell) for cell in self._header]
-        for names in ((column.name, *column.synonyms), column.fallback_names):
+        is_key = column is self._columns[0]
+        for names in ((column.name, *column.synonyms), *((name,) for name in column.fallback_names)):
             wanted_names = {_normalize_name(name) for name in names}
             positions = [position for position, name in enumerate(normalized_names) if name in wanted_names]
-            if len(positions) > 1:
+            if len(positions) > 1 and is_key:
                 candidates = " and ".join(repr(self._header[position]) for position in positions)
                 raise TableError(
                     line.number, f"{candidates} could each be the {column.name} column; rename or remove all but one"
                 )
             if positions:
-                return positions[0]
+                return positions[0] if len(positions) == 1 else None
         return None
 
     def _check_ignored_column(self, name: str, line: _Line) -> None:
-        normalized_name = _normalize_name(name)
-        for column in self._columns:
-            names = [_normalize_name(alias) for alias in (column.name, *column.synonyms)]
-            is_fallback = normalized_name in {_normalize_name(alias) for alias in column.fallback_names}
-            if not is_fallback and (
-                re.search(column.ambiguous_pattern, normalized_name)
-                or get_close_matches(normalized_name, names, 1, 0.85)
-            ):
-                raise TableError(
-                    line.number,
-                    f"unknown column {name!r}; rename it to {column.name} or remove it",
-                )
+        """Raise ``TableError`` if ignoring the column could lose keys, or take them from the wrong column."""
+        key, normalized_name = self._columns[0], _normalize_name(name)
+        key_names = {_normalize_name(alias) for alias in (key.name, *key.synonyms)}
+        key_header = self._header[self._column_indexes[0] or 0]
+        is_key_uncertain = _normalize_name(key_header) not in key_names and self._find_column(normalized_name) is None
+        if normalized_name.rstrip("0123456789") in key_names or (
+            is_key_uncertain and re.search(key.ambiguous_pattern, normalized_name)
+        ):
+            raise TableError(
+                line.number, f"{key_header!r} and {name!r} could each be the {key.name} column; remove one of them"
+            )
 
     def _find_column(self, normalized_name: str) -> Column | None:
         return self._columns_by_name.get(normalized_name)
@@ -466,6 +521,24 @@ def _check_encoding(line: _Line) -> None:
         line.is_encoding_guessed and line.text.encode(_FALLBACK_ENCODING).decode("cp1250", "replace") != line.text
     ):
         raise ValueError("cannot detect the encoding; save the file as UTF-8, or set --encoding (such as cp1252)")
+
+
+def _parse_json_documents(text: str) -> Iterator[Any]:
+    """Yield each JSON value of *text*, such as the concatenated pages of an API's response."""
+    decoder, position = json.JSONDecoder(), 0
+    while match := _find_non_space(text, position):
+        try:
+            document, position = decoder.raw_decode(text, match.start())
+        except (ValueError, RecursionError) as error:
+            raise TableError(getattr(error, "lineno", 1), f"invalid JSON: {getattr(error, 'msg', error)}") from None
+        yield document
+
+
+def _join_cells(values: Sequence[Any]) -> str:
+    """Return JSON values as one CSV line. Values other than strings and numbers become empty cells."""
+    texts = (str(value)[: MAX_LINE_LENGTH // 4] if type(value) in (str, int, float) else "" for value in values)
+    line = ",".join('"' + " ".join(text.replace('"', '""').splitlines()) + '"' for text in texts)
+    return line.encode("utf-8", "surrogatepass").decode("utf-8", "replace")
 
 
 def _normalize_name(name: str) -> str:

@@ -2,6 +2,9 @@
 
 Only the pattern column is required, so a plain list of addresses is valid. Files may have millions of lines, so they
 are streamed, and an invalid line is skipped without affecting the rest.
+
+Other products' exports are read as they are, and err towards suppressing: only a column with a known name can restrict
+an entry. Their ``tags`` are not among these, because they label the contact or the old product's mail.
 """
 
 from __future__ import annotations
@@ -26,22 +29,28 @@ _COLUMNS = (
         ("email", "emails", "e-mail", "mail", "email address", "mail address", "e-mail-adresse", "mailadresse",
          "recipient", "recipients", "recipient address", "courriel", "adresse e-mail", "adresse mail", "correo",
          "correo electrónico"),
-        ("address", "adresse", "domain"),
-        r"e?mail(address)?\d*$|recipient\d*$",
+        ("recipient email", "subscriber email", "contact email", "bounced email", "to email", "to address", "address",
+         "adresse", "rcpt", "rcpt to", "to", "domain"),
+        r"^(?!from|sender|reply).*(mail(address)?|recipient)\d*$",
     ),
-    Column("reason", ("grund", "motif", "motivo", "suppression reason", "unsub reason"), ("comment", "note", "remark")),
+    Column(
+        "reason",
+        ("grund", "motif", "motivo"),
+        ("suppression reason", "unsub reason", "comment", "note", "remark"),
+    ),
     Column(
         "expires",
         ("until", "expiry", "expiration", "expires at", "expires on", "expiry date", "expiration date", "valid until",
          "end", "ends", "end date", "bis", "gültig bis", "ablaufdatum"),
-        ambiguous_pattern="expir|until|^end|gültig|ablauf",
     ),
-    Column("sender-domain", ambiguous_pattern="sender|^from"),
-    Column("tag", ambiguous_pattern="^tags$"),
+    Column("sender-domain"),
+    Column("tag"),
 )  # fmt: skip
 COLUMN_NAMES = tuple(column.name for column in _COLUMNS)
 """The column names used in exports."""
 _OPTIONAL_FIELDS = ("reason", "expires_at", "sender_domain", "tag")
+#: How other products and databases write that an entry does not expire.
+_NO_EXPIRY = frozenset(("never", "permanent", "none", "null", "\\n", "n/a", "-", "*", "0", "0000-00-00 00:00:00"))
 
 _is_number = re.compile(r"\d+(?:[.,]\d+)?").fullmatch
 _is_plain_pattern = re.compile(r"[\w.+=*-]+(?:@[\w.*-]+)?", re.ASCII).fullmatch
@@ -86,28 +95,50 @@ class SuppressionFile:
         Raises:
             TableError: The column layout changes partway through the file.
         """
+        tagged_count = sender_count = 0
         for row in self._table.rows():
             try:
                 if row.error:
                     raise ValueError(row.error)
-                yield self._parse_row(row.cells)
+                entry = self._parse_row(row.cells)
             except ValueError as error:
                 self.invalid_count += 1
                 self._on_error(row.line, str(error))
+                continue
+            tagged_count += entry.tag is not None
+            sender_count += entry.sender_domain is not None
+            yield entry
+        for count, column in ((tagged_count, "tag"), (sender_count, "sender-domain")):
+            if count:
+                self.notes.append(
+                    f"{count} {'entry is' if count == 1 else 'entries are'} restricted to a {column}, so other mail is "
+                    f"still sent; to suppress all mail, import the file without its {column} column"
+                )
 
     def _parse_row(self, cells: tuple[str, ...]) -> Suppression:
         pattern, *optional_cells = cells
         values = dict(self._defaults)
         for name, text, parse in zip(
-            _OPTIONAL_FIELDS, optional_cells, (parse_reason, _parse_expiry, parse_sender_domain, parse_tag), strict=True
+            _OPTIONAL_FIELDS, optional_cells, (parse_reason, _parse_expiry, _parse_sender, _parse_tag), strict=True
         ):
             if text := text.strip():
                 values[name] = parse(_strip_formula_guard("", text))
         return Suppression(pattern=_parse_pasted_pattern(pattern), **values)
 
 
-def _parse_expiry(text: str) -> datetime:
+def _parse_sender(text: str) -> str | None:
+    return None if text == "*" else parse_sender_domain(text)
+
+
+def _parse_tag(text: str) -> str | None:
+    """Parse a tag. ``*`` means all mail, also in a list of tags."""
+    return None if "*" in re.split(r"""[\s,;|\[\]"']+""", text) else parse_tag(text)
+
+
+def _parse_expiry(text: str) -> datetime | None:
     """Parse an expiry in the ``--expires`` format or a common date format."""
+    if text.lower() in _NO_EXPIRY:
+        return None
     if not _is_number(text):  # a bare number is an Excel date here, not seconds
         with suppress(ValueError):
             return parse_future_time(text)
@@ -165,7 +196,7 @@ def export_row(suppression: Suppression) -> dict[str, str]:
 def _quote_pattern(pattern: str) -> str:
     """Quote the local part of *pattern* if re-importing requires it; patterns are stored unquoted."""
     try:
-        if _parse_pasted_pattern(pattern) == pattern:
+        if _parse_pasted_pattern(pattern) == pattern and not pattern.startswith("#"):  # "#" starts a comment
             return pattern
     except ValueError:
         pass

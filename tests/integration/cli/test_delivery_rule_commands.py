@@ -259,7 +259,8 @@ def test_suppression_import_reports_invalid_lines_and_round_trips_with_export(mt
     (tmp_path / "list.csv").write_text(SUPPRESSIONS_CSV, "utf-8")
     status, out, err = mtaq("suppress", "import", str(tmp_path / "list.csv"), "--reason", "imported")
     assert (status, out) == (exits.DATA, "imported 3, 4 lines were invalid\n")
-    assert [line.split(":")[1] for line in err.splitlines()] == ["7", "8", "9", "10"]
+    assert re.findall(r"list.csv:(\d+):", err) == ["7", "8", "9", "10"]
+    assert "1 entry is restricted to a tag" in err
     status, exported, _ = mtaq("suppress", "export")
     assert (status, exported) == (
         exits.OK,
@@ -276,7 +277,8 @@ def test_suppression_import_reports_invalid_lines_and_round_trips_with_export(mt
         assert mtaq("suppress", "remove", pattern, *conditions)[0] == exits.OK
     assert mtaq("suppress", "export", "--json")[1] == ""
     (tmp_path / "again.csv").write_text(exported, "utf-8")
-    assert run_json(mtaq, "suppress", "import", str(tmp_path / "again.csv")) == {"imported": 3, "wrong": 0}
+    status, out, _ = mtaq("suppress", "import", str(tmp_path / "again.csv"), "--json")
+    assert (status, json.loads(out)) == (exits.OK, {"imported": 3, "wrong": 0})
     assert mtaq("suppress", "export")[1] == exported
 
 

@@ -10,9 +10,9 @@ import pytest
 from mtaq.model.table import Column, Row, Table, TableError, decode
 
 COLUMNS = (
-    Column("email", ("e-mail", "mail"), ("address",), r"mail\d+$"),
+    Column("email", ("e-mail", "mail"), ("address",), r"mail$"),
     Column("reason", ("grund",)),
-    Column("until", ambiguous_pattern="valid"),
+    Column("until"),
 )
 ADA, GRACE = ("ada@example.com", "tired, very", "2036-01-02"), ("grace@example.com", "", "")
 TABLE = 'email,reason,until\nada@example.com,"tired, very",2036-01-02\ngrace@example.com,,\n'
@@ -68,8 +68,10 @@ def test_common_csv_dialects_yield_same_rows(content):
         ("Ada,ada@example.com\n", 1, "cannot identify"),
         ("email,mail\nada@example.com,grace@example.com\n", 1, "'email' and 'mail'"),
         ("\nemail,mail 2\nada@example.com,grace@example.com\n", 2, "'mail 2'"),
-        ("email,Valid to\nada@example.com,2036-01-02\n", 1, "rename it to until"),
-        ("email,untill\nada@example.com,2036-01-02\n", 1, "rename it to until"),
+        ("address,Work mail\nMill Lane,ada@example.com\n", 1, "'Work mail'"),
+        ('[{"contact": "ada@example.com"}]', 1, "named email"),
+        ('[{"email": "ada@example.com"},\n{"email"', 2, "invalid JSON"),
+        pytest.param('{"a":' * 100_000, 1, "invalid JSON", id="deep JSON"),
     ],
 )
 def test_ambiguous_columns_are_rejected_with_line_number(text, line, words):

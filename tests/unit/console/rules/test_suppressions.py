@@ -39,6 +39,13 @@ def test_dry_run_import_reports_effect_and_invalid_lines_without_saving(client: 
     assert reasons(client) == {"ann@example.com": "before"}
 
 
+def test_import_reports_entries_that_are_restricted_to_a_tag(client: TestClient) -> None:
+    content = b"address,tag,tags\nann@example.com,*,a\nbob@example.com,spring,b\n"
+    assert "1 entry is restricted to a tag" in import_file(client, content)["notes"][-1]
+    page = client.post("/suppressed/import", files={"file": ("list.csv", content)})
+    assert "1 entry is restricted to a tag" in page.text
+
+
 def test_browser_import_can_be_previewed_and_undone(client: TestClient) -> None:
     import_file(client, b"ann@example.com,before\n")
     assert "Preview import" in client.get("/suppressed/import").text
