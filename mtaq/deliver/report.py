@@ -15,12 +15,14 @@ from mtaq.deliver.delays.parking import PARKING_REASONS, UNRECORDED_HEADER, UNTI
 from mtaq.deliver.journal import DuplicateRisk
 from mtaq.mime.headers import unfold
 from mtaq.mime.words import decode_header_bytes, decode_words
+from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import Outcome
 from mtaq.model.queue_message import REDELIVERED_HEADER
-from mtaq.model.times import parse_time
+from mtaq.model.times import parse_time, utc_now
 from mtaq.telemetry.batched_counter import BatchedCounter
 from mtaq.telemetry.event_types import (
+    DELIVERY_BCC_IGNORED,
     DELIVERY_DEFERRED,
     DELIVERY_DELIVERED,
     DELIVERY_DUPLICATE,
@@ -38,6 +40,8 @@ from mtaq.telemetry.history import EventDetail
 from mtaq.telemetry.metrics import counter
 from mtaq.telemetry.shape import header_prefix
 from mtaq.telemetry.transcript import Chunk
+from mtaq.templating.mailboxes import fold_addresses
+from mtaq.templating.render import check_bcc
 
 ATTEMPTS: Final = counter("mtaq_deliveries", "Delivery attempts, by outcome.", ("outcome",))
 _OUTCOME_EVENTS: Final = {"delivered": DELIVERY_DELIVERED, "deferred": DELIVERY_DEFERRED, "failed": DELIVERY_FAILED}
@@ -210,6 +214,21 @@ class DeliveryLogger:
         self._events.write(event, detail, **fields)
         if "notice" in outcome:
             self._log_dsn(message, outcome["notice"])
+        if message.template is not None and not message.attempts:
+            self._log_ignored_bcc(message)
+
+    def _log_ignored_bcc(self, message: OutboxMessage) -> None:
+        """Warn rather than dead-letter, because the script may have published the other copies itself."""
+        try:
+            check_bcc(message, fold_addresses([message.recipient]), now=utc_now())
+        except BadMessage as error:
+            self._events.write(
+                DELIVERY_BCC_IGNORED,
+                message_id=message.message_id,
+                copy_id=message.copy_id,
+                forward_path=message.recipient,
+                reason=str(error),
+            )
 
     def _log_dsn(self, message: OutboxMessage, dsn: Mapping[str, str]) -> None:
         _DSN_COUNTERS[dsn["kind"]].inc()

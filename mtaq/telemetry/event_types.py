@@ -418,6 +418,12 @@ DELIVERY_FOLDED = Event(
     "message_id copy_id forward_path reason",
     share="mail",
 )
+DELIVERY_BCC_IGNORED = Event(
+    "delivery.bcc_ignored",
+    WARNING,
+    "`mime.bcc` adds no recipient. Have the script publish a copy for each address, and remove `bcc`.",
+    "message_id copy_id forward_path reason",
+)
 DELIVERY_UNSIGNED = Event(
     "delivery.unsigned",
     WARNING,

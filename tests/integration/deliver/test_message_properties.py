@@ -437,3 +437,11 @@ async def test_unknown_outbox_properties_are_copied_to_the_result(tmp_path: Path
     async with harness(tmp_path) as scenario:
         await scenario.deliver(order={"number": 4711})
         assert scenario.delivery.queues.stored["success"][0].json["order"] == {"number": 4711}
+
+
+@pytest.mark.parametrize("bcc", ["books@example.org", None])
+async def test_bcc_in_outbox_message_is_hidden_and_logged(tmp_path: Path, bcc: str | None) -> None:
+    async with harness(tmp_path) as scenario:
+        _, content = await scenario.deliver(mime={"text": "hi", "bcc": bcc})
+        assert b"books@" not in content
+        assert ("delivery.bcc_ignored" in [line["event"] for line in scenario.delivery.lines.records]) == bool(bcc)
