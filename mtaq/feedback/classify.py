@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from mtaq.feedback.records import Feedback, find_addresses
+from mtaq.feedback.records import Feedback, extract_domain, find_addresses
 from mtaq.reports import Report
 from mtaq.reports.categories import MAX_MATCH_CHARS, RECIPIENT_CATEGORIES, categorize_reply
 
@@ -21,6 +21,8 @@ _EXPIRED_STATUS = re.compile(r"4\.|5\.4\.(?:7|3[0-9]{2})\b")
 #: Exim gives an alias as the final recipient, and its dead target only here. The DSN may be inside another message.
 _FAILED_RECIPIENTS = re.compile(rb"^x-failed-recipients:(.*(?:\n[ \t].*)*)", re.IGNORECASE | re.MULTILINE)
 _MAX_SCANNED_BYTES = 64 * 1024
+#: A placeholder, or a hash in hexadecimal or base64.
+_is_redacted = re.compile(r"redacted|[x*]{4,}|[0-9a-f]{32,}|[a-z0-9+/]{20,}={1,2}|", re.IGNORECASE).fullmatch
 
 
 def list_reported_recipients(report: Report) -> list[str]:
@@ -46,7 +48,8 @@ def classify_report(report: Report | None, address: str = "", content: bytes = b
     if report.type == "arf":
         feedback_type = str(report.properties.get("feedback-type", "other"))
         if feedback_type in ("abuse", "fraud"):
-            return Feedback("complaint", f"reported as {feedback_type}")
+            reporters = [_undo_redaction(name, address) for name in report.properties.get("original-rcpt-to", ())]
+            return Feedback("complaint", f"reported as {feedback_type}", addresses=tuple(filter(None, reporters)))
         return Feedback("other", f"a feedback report of the type {feedback_type}")
     entries = report.properties.get("recipients", ()) if report.type == "dsn" else ()
     named = [entry["final-recipient"] for entry in entries if "final-recipient" in entry]
@@ -58,6 +61,14 @@ def classify_report(report: Report | None, address: str = "", content: bytes = b
     # Prefer a failure, and the recipient's own to that of an address that it forwards to.
     entry = min(entries, key=lambda entry: (entry.get("action") != "failed", _is_forwarded(entry, address)))
     return _classify_recipient(entry, address, named)
+
+
+def _undo_redaction(name: str, address: str) -> str:
+    """Return *address* if *name* may be its redacted form (RFC 6590), otherwise *name* if that is an address."""
+    local_part, at_sign, _ = name.rpartition("@")
+    if not at_sign:
+        return ""
+    return address if _is_redacted(local_part) and extract_domain(name) == extract_domain(address) else name
 
 
 def _is_forwarded(entry: Mapping[str, str], address: str) -> bool:

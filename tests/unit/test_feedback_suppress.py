@@ -85,6 +85,22 @@ def test_bounce_that_names_another_address_does_not_blame_the_alias(feedback):
     assert (decide_suppression(SENT, feedback, NOW), feedback.category) == (None, "other")
 
 
+@pytest.mark.parametrize(
+    ("reporter", "suppresses"),
+    [
+        ("Ann@example.com", True),
+        ("redacted@example.com", True),
+        (f"{'0f' * 16}@example.com", True),
+        ("redacted", True),
+        ("member@example.com", False),
+        ("redacted@example.net", False),
+    ],
+)
+def test_complaint_by_a_member_does_not_suppress_the_alias(reporter, suppresses):
+    feedback = classify_report(Report("arf", {"feedback-type": "abuse", "original-rcpt-to": [reporter]}), ANN)
+    assert (decide_suppression(SENT, feedback, NOW) is not None) == suppresses
+
+
 @pytest.mark.parametrize("change", [{"is_trusted": False}, {"is_local": True}, {"has_own_smarthost": True}])
 @pytest.mark.parametrize("feedback", [bounce(), COMPLAINT])
 def test_only_trusted_mail_to_external_recipients_over_our_routes_counts(change, feedback):

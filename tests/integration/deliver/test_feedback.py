@@ -128,7 +128,7 @@ def microsoft_complaint(original):
     return (
         "From: staff@hotmail.com\nSubject: complaint about message from 192.0.2.10\nMIME-Version: 1.0\n"
         "Content-Type: multipart/mixed; boundary=b\n\n--b\nContent-Type: message/rfc822\n\n"
-        f"X-HmXmrOriginalRecipient: someone@hotmail.com\n{original.decode()}\n--b--\n"
+        f"X-HmXmrOriginalRecipient: microsoft_complaint@example.com\n{original.decode()}\n--b--\n"
     )
 
 
