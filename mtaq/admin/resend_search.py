@@ -107,9 +107,8 @@ class CopySearch:
         """Read the queues, without changing them."""
         queues = settings.queues
         await broker.scan(queues.rabbitmq_dead, self._visit_dead_letter)
-        for queue in dict.fromkeys(
-            filter(None, (queues.rabbitmq_results, queues.rabbitmq_failure, queues.rabbitmq_success))
-        ):
+        names = (queues.rabbitmq_results, queues.rabbitmq_failure, queues.rabbitmq_success, queues.rabbitmq_feedback)
+        for queue in dict.fromkeys(filter(None, names)):
             await self._scan_queue(broker, queue, self._visit_result)
         for queue in archive_queues(settings):
             await self._scan_queue(broker, queue, self._visit_archived)

@@ -262,7 +262,9 @@ class AttemptRunner:
             sender = transaction.reverse_path
             if (feedback := self._feedback) is not None:
                 keeps_sender = is_sender_fixed(route, rule)
-                transaction = await feedback.prepare(context.claimed.message, transaction, keeps_sender=keeps_sender)
+                transaction = await feedback.prepare(
+                    context.claimed.message, transaction, keeps_sender=keeps_sender, is_lmtp=route.is_lmtp
+                )
             transaction = await self._signing_planner.plan(message, transaction, route.provider)
             if feedback is not None and sender is not None:
                 transaction = await self._signing_planner.keep_aligned(message, transaction, sender)

@@ -100,6 +100,7 @@ class IntakeOptions:
         local: Queue for mail to local addresses; defaults to the inbox.
         reports: Queue for reports to local addresses; defaults to the queue for local mail.
         refused: Queue for rejected mail, if any.
+        has_feedback_queue: Whether ``rabbitmq-feedback`` is set, which keeps verified feedback out of local mail.
         server_id: Prefix of message IDs.
         broker_max_bytes: The broker's message size limit, if any.
         store_threshold: Content larger than this many bytes goes to the message store.
@@ -111,6 +112,7 @@ class IntakeOptions:
     local: str | None = None
     reports: str | None = None
     refused: str | None = None
+    has_feedback_queue: bool = False
     server_id: str
     broker_max_bytes: int | None
     store_threshold: float = math.inf
@@ -314,6 +316,8 @@ class Intake:
         report = read_result.report
         if read_result.is_handled:  # a script that forwards the inbox would send it back here
             local_queue = self._options.local or ""
+            if self._options.has_feedback_queue:  # and so would one that forwards local mail; keep only archive copies
+                recipients = [recipient for recipient in recipients if recipient not in original_recipients]
         if report is None or not reports:
             routes = [QueueRoute(local_queue, recipients, True, report)]
         else:

@@ -138,6 +138,7 @@ class ReceiveWorker:
                 local=queues.rabbitmq_local,
                 reports=queues.rabbitmq_reports,
                 refused=queues.rabbitmq_refused,
+                has_feedback_queue=queues.rabbitmq_feedback is not None,
                 server_id=settings.process.server_id,
                 broker_max_bytes=broker_max_bytes(settings),
                 store_threshold=self._get_store_threshold(settings),

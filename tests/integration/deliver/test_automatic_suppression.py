@@ -170,6 +170,15 @@ def test_late_bounce_suppresses_neither_a_local_address_nor_for_an_account_error
         office.bounce(recipient, REPLIES[reply])
     assert office.list_suppressed() & cases.keys() == {"late.2@example.com"}
     assert cases.keys() <= {result["recipient"] for result in office.peek("feedback")}
+    assert office.peek("local") == []
+
+
+def test_complaint_about_mail_delivered_by_lmtp_suppresses_nobody(office):
+    office.send("staff@lmtp.example")
+    office.complain("staff@lmtp.example")
+    assert (
+        "staff@lmtp.example" in {result["recipient"] for result in office.peek("feedback")} - office.list_suppressed()
+    )
 
 
 @pytest.mark.parametrize(
