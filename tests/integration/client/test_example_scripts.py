@@ -60,7 +60,8 @@ async def test_inbox_to_sqlite_stores_each_message_once_across_restart_and_purge
     rows(database, "UPDATE mtaq_mail SET done = 1 WHERE id = 'srv.0'")
     await relay.put("inbox", [mail(0), mail(200)])  # the first as if it had not been acknowledged
     async with relay.script("inbox_to_sqlite", *arguments):
-        await until(lambda: rows(database, "SELECT 1 FROM mtaq_mail WHERE id = 'srv.200'"))
+        # RabbitMQ may put the messages that the first run had prefetched behind the new ones.
+        await until(lambda: len(rows(database, "SELECT DISTINCT id FROM mtaq_mail WHERE id != 'srv.0'")) == 200)
     assert sorted(rows(database, "SELECT id FROM mtaq_mail")) == sorted((f"srv.{n}",) for n in range(1, 201))
     assert await relay.is_empty("inbox")
 
