@@ -1,5 +1,6 @@
 """The text, HTML, attachments and reply text of a message."""
 
+import cProfile
 import encodings
 from email.message import EmailMessage
 
@@ -131,13 +132,17 @@ def test_angle_brackets_do_not_slow_down_reply_text():
     assert_linear_time(remove_quotes, make_text, 32)
 
 
-def test_boundaries_within_lines_do_not_slow_down_nested_parts():
-    def make_message(depth: int) -> bytes:
-        boundaries = [b"a" * length for length in range(depth, 0, -1)]
-        head = b"".join(b"Content-Type: multipart/mixed; boundary=%b\n\n--%b\n" % (each, each) for each in boundaries)
-        return head + b"\nx" + (b"--" + b"a" * 32) * 500 * depth
+def test_boundaries_within_lines_cause_no_work_in_nested_parts():
+    """Each level of nesting scans its body, so the scan must not stop at every match."""
 
-    assert_linear_time(Body, make_message, 32)
+    def count_calls(boundary_count: int) -> int:
+        boundaries = [b"a" * length for length in range(32, 0, -1)]
+        head = b"".join(b"Content-Type: multipart/mixed; boundary=%b\n\n--%b\n" % (each, each) for each in boundaries)
+        with cProfile.Profile() as profile:
+            Body(head + b"\nx" + (b"--" + b"a" * 32) * boundary_count)
+        return sum(entry.callcount for entry in profile.getstats())
+
+    assert count_calls(1000) < 2 * count_calls(1) + 1000
 
 
 def test_unknown_charsets_are_not_remembered():
