@@ -16,6 +16,7 @@ from mtaq.diagnostics.health.outages import TOKEN_FIX
 from mtaq.diagnostics.health.problem import Problem, count_messages
 from mtaq.diagnostics.health.recent_mail import Attempt
 from mtaq.model.outcome import State
+from mtaq.reports.categories import RECIPIENT_CATEGORIES, categorize_reply
 from mtaq.state.rules.route import LMTP_SITE_PREFIX, RouteRule, default_route
 
 #: Fewer stuck messages may be due to one mistyped domain, so they matter only if nothing else is delivered.
@@ -214,9 +215,16 @@ def _find_rejection_series(attempts: Sequence[Attempt], now: float) -> list[Atte
     for attempt in reversed(attempts):
         if attempt.outcome == "delivered" and not attempt.is_bounce:
             break
-        is_policy_rejection = attempt.scope != "recipient" or attempt.enhanced_code.startswith("5.7.")
-        if attempt.outcome == "failed" and attempt.state in _CAUSES and attempt.state != "dns" and is_policy_rejection:
+        is_rejection = attempt.outcome == "failed" and attempt.state in _CAUSES and attempt.state != "dns"
+        if is_rejection and not _blames_mailbox(attempt):
             submission = _RECIPIENT_NUMBER.sub("", attempt.message_id) or attempt.recipient
             rejections.setdefault(submission, attempt)
     series = list(rejections.values())
     return series if len(series) >= MIN_MESSAGES and now - series[-1].at >= MIN_SILENCE_S else []
+
+
+def _blames_mailbox(attempt: Attempt) -> bool:
+    """Return whether the status or text of a rejection says that the mailbox is unknown or full; its code cannot."""
+    if attempt.scope != "recipient" or attempt.enhanced_code.startswith("5.7."):
+        return False
+    return categorize_reply(500, attempt.enhanced_code or None, attempt.reply) in (*RECIPIENT_CATEGORIES, "quota")

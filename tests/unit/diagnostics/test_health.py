@@ -160,6 +160,15 @@ def test_repeated_rejections_warn_unless_recipients_are_unknown(
     assert harness.levels() == expected
 
 
+@pytest.mark.parametrize(
+    ("text", "is_reported"),
+    [("Tenant suspended, see portal", True), ("No such user here", False), ("Mailbox is full", False)],
+)
+def test_rejections_without_status_code_warn_unless_they_blame_the_mailbox(harness, text, is_reported):
+    harness.record("delivery.failed", 60, 5, state="rcptto", concerns="recipient", reply_code=550, reply_text=text)
+    assert ("failed" in harness.levels()) == is_reported
+
+
 def test_site_that_rejects_every_message_is_reported_until_it_accepts_one(harness: Harness) -> None:
     harness.record("delivery.failed", 60, 5, state="message", concerns="message")
     harness.record("delivery.delivered", 50, domain="b.test")
