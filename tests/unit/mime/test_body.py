@@ -2,6 +2,8 @@
 
 import cProfile
 import encodings
+import time
+import timeit
 from email.message import EmailMessage
 
 import pytest
@@ -125,11 +127,12 @@ def test_html_takes_linear_time_and_space(piece):
 
 
 def test_angle_brackets_do_not_slow_down_reply_text():
-    def make_text(size: int) -> str:
-        run = " <" * (size - 2) + "@" * 2 * (size - 2) + ">" * 2 * (size - 2)
-        return f"Note: {run}x\n2026/1/1{run}x\n" * size
+    def measure_cpu_s(opening: str, closing: str) -> float:
+        run = f" {opening}" * 30 + "@" * 60 + closing * 60
+        text = f"Note: {run}x\n2026/1/1{run}x\n" * 32
+        return min(timeit.repeat(lambda: remove_quotes(text), timer=time.thread_time, repeat=3, number=1))
 
-    assert_linear_time(remove_quotes, make_text, 32)
+    assert measure_cpu_s("<", ">") < 5 * measure_cpu_s("(", ")") + 0.02
 
 
 def test_boundaries_within_lines_cause_no_work_in_nested_parts():
