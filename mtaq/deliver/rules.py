@@ -83,7 +83,7 @@ class DeliveryRules:
             list_name=message.properties.get("list"),
         )
         if suppression is not None:
-            # A bounce would tell whoever posts to a list who has left it.
+            # A bounce would reveal unsubscribed members to the list's posters.
             is_for_list = (suppression.tag or "").startswith(LIST_TAG_PREFIX)
             return AttemptResult(
                 state="suppression",

@@ -7,7 +7,8 @@ If another program passes that ``message_id`` on with different mail, one of the
 counts as a new copy whose parent is the old one. The queue messages that carry a copy later, such as its retries, each
 have another step.
 
-mtaq 0.3 wrote no digest. Different mail under such a ``message_id`` has different keys, but may share a copy ID.
+Dead letters, mail that mtaq 0.3 queued, and a script's copies of any message without a digest have no digest either.
+Different mail under such a ``message_id`` has different keys, but may share a copy ID.
 
 Other messages get an ID that is derived from their ``message_id`` and body, or a random one if they have no
 ``message_id``. Nothing here raises on malformed JSON properties.
