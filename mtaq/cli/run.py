@@ -124,7 +124,7 @@ def _supervise(
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(mode=0o700)
     os.environ["PROMETHEUS_MULTIPROC_DIR"] = str(directory)
-    from mtaq.runtime.supervisor import supervise
+    from mtaq.runtime.main import supervise
 
     return asyncio.run(
         supervise(

@@ -8,10 +8,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from mtaq.runtime.supervisor import Worker
+from mtaq.runtime.worker_status import Worker
 
 #: The supported values of a request's ``show`` field.
 QUERY_TOPICS = ("sites", "connections")
