@@ -16,7 +16,7 @@ from tests.support.sources import SOURCES, parse_file
 ROOT = Path(__file__).resolve().parent.parent
 
 LAYERS = [
-    {"version"},
+    {"version", "storage"},
     {"model"},
     {"mime"},
     {"smtp", "config", "telemetry", "limits"},

@@ -10,17 +10,11 @@ from typing import NamedTuple
 
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.expiry import keep_deleting_expired
+from mtaq.storage import catalogue
 
 #: How long a request counts as running after its console last confirmed that.
 RUNNING_FOR_S = 15
 
-_SCHEMA = (
-    # A console only changes the rows whose `attempt` it chose.
-    """CREATE TABLE IF NOT EXISTS mtaq_api_requests (
-        id bytea PRIMARY KEY, digest bytea NOT NULL, expires_at timestamptz NOT NULL, status integer, response bytea,
-        attempt bigint, confirmed_at timestamptz)""",
-    "CREATE INDEX IF NOT EXISTS mtaq_api_requests_expiry ON mtaq_api_requests (expires_at)",
-)
 _REPLACE_EXPIRED = """
 ON CONFLICT (id) DO UPDATE SET
     digest = excluded.digest, expires_at = excluded.expires_at, status = excluded.status, response = excluded.response,
@@ -67,7 +61,7 @@ class ApiRequestTable:
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
-        database.add_schema(*_SCHEMA)
+        database.add_schema(*catalogue.CLUSTER_API_REQUESTS.statements)
 
     async def begin(
         self, request_id: bytes, digest: bytes, *, legacy_id: bytes | None, attempt: int, ttl_s: int

@@ -17,6 +17,7 @@ from typing import NamedTuple
 import orjson
 
 from mtaq.cluster.database import SharedDatabase
+from mtaq.storage import catalogue
 from mtaq.telemetry.history import SHARES, HistoryLimits, Share, max_file_age
 
 #: How much history one query fetches, before compression.
@@ -28,21 +29,6 @@ ABANDONED_AFTER_S = 300
 #: Large batches may take longer than the usual deadline on a slow link.
 _TIMEOUT_S = 15
 
-_SCHEMA = (
-    f"""CREATE TABLE IF NOT EXISTS mtaq_history_head (
-      id boolean PRIMARY KEY DEFAULT true CHECK (id), sequence bigint NOT NULL DEFAULT 0,
-      {", ".join(f"{share}_bytes bigint NOT NULL DEFAULT 0" for share in SHARES)},
-      pruned_at timestamptz NOT NULL DEFAULT now(), watcher text, watcher_until timestamptz
-    )""",
-    # share_offset counts the bytes that the share received before this batch. The constraints double as indexes,
-    # because CREATE INDEX IF NOT EXISTS would lock the table whenever a process starts.
-    """CREATE TABLE IF NOT EXISTS mtaq_history (
-      sequence bigint PRIMARY KEY, sender text NOT NULL, serial bigint NOT NULL, share text NOT NULL,
-      share_offset bigint NOT NULL, size_bytes integer NOT NULL, started_at timestamp NOT NULL, parts bytea NOT NULL,
-      data bytea NOT NULL, UNIQUE (sender, serial),
-      UNIQUE (share, share_offset, sequence), UNIQUE (share, started_at, sequence)
-    )""",
-)
 _INSERT = """
 WITH head AS (
   INSERT INTO mtaq_history_head AS head (sequence, {share}_bytes)
@@ -111,7 +97,7 @@ class HistoryTable:
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
-        database.add_schema(*_SCHEMA)
+        database.add_schema(*catalogue.CLUSTER_HISTORY.statements)
 
     async def insert(self, sender: str, serial: int, share: Share, started_at: datetime, parts: Sequence[Part]) -> None:
         """Insert a batch of history lines, unless one with the same sender and serial number was already inserted.

@@ -11,17 +11,12 @@ from mtaq.cluster.database import TIMEOUT_S, DatabaseUnavailable, SharedDatabase
 from mtaq.cluster.expiry import keep_deleting_expired
 from mtaq.localdb.group_commit import DiskError
 from mtaq.localdb.idempotency import IdempotencyKeys, KeyClaim
+from mtaq.storage import catalogue
 from mtaq.telemetry.tasks import BackgroundTasks
 
 UPLOAD_PAGE_SIZE = 2000
 UPLOAD_RETRY_S = 1.0
 
-_SCHEMA = (
-    # The owner is a message-id, which may contain characters that the text type rejects.
-    """CREATE TABLE IF NOT EXISTS mtaq_idempotency_keys (
-        key bytea PRIMARY KEY, owner bytea NOT NULL, expires_at timestamptz NOT NULL)""",
-    "CREATE INDEX IF NOT EXISTS mtaq_idempotency_keys_expiry ON mtaq_idempotency_keys (expires_at)",
-)
 # Unlike DO NOTHING, the update also returns a claim that was committed after this statement began.
 # Locking the keys in order prevents deadlocks between hosts.
 _CLAIM = """
@@ -47,7 +42,7 @@ class SharedIdempotencyKeys(IdempotencyKeys):
         self._is_first = is_first
         self._batcher = Batcher(self._claim_all, timeout_s=TIMEOUT_S)
         self._tasks = BackgroundTasks()
-        database.add_schema(*_SCHEMA)
+        database.add_schema(*catalogue.CLUSTER_IDEMPOTENCY.statements)
 
     async def start(self) -> None:
         """Open the local claims, if there are any, and start uploading them."""

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from mtaq.broker.address import RabbitMQAddress, parse_addresses
 from mtaq.cluster.database import SharedDatabase, is_clustered
 from mtaq.config import Settings
+from mtaq.storage import catalogue
 
 #: An IP is forgotten once no host has had it, and no mail has waited for it, for this long.
 RETENTION_DAYS = 90
@@ -26,14 +27,6 @@ WAITING_WINDOW_S = 900
 
 _NUMBERING_LOCK = 0x6D746970
 
-_SCHEMA = (
-    """CREATE TABLE IF NOT EXISTS mtaq_ip_holders (
-    process_id bigint PRIMARY KEY, relay text NOT NULL, host_id text NOT NULL, number integer NOT NULL,
-    ips text[] NOT NULL, problem text NOT NULL, changed_at timestamptz NOT NULL)""",
-    """CREATE TABLE IF NOT EXISTS mtaq_source_ips (
-    relay text NOT NULL, ip text NOT NULL, owner text NOT NULL, held_at timestamptz NOT NULL, waited_at timestamptz,
-    PRIMARY KEY (relay, ip))""",
-)
 _IS_ALIVE = "EXISTS (SELECT FROM mtaq_processes WHERE id = process_id AND expires_at > now())"
 _READ = f"""
 SELECT (SELECT json_agg(json_build_array(
@@ -181,7 +174,7 @@ class IpOwners:
 
     async def save(self, process_id: int, host_id: str, owner: str, ips: Collection[str], problem: str) -> int:
         """Record a delivery worker with its host's name (*owner*) and source IPs; return the host's queue number."""
-        self._database.add_schema(*_SCHEMA)
+        self._database.add_schema(*catalogue.CLUSTER_SOURCE_IPS.statements)
         values: dict[str, Any] = {
             "relay": self._relay, "process_id": process_id, "host_id": host_id, "owner": owner, "ips": sorted(ips),
             "problem": problem, "retention_days": RETENTION_DAYS,

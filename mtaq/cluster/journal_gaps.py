@@ -20,6 +20,7 @@ from mtaq.broker.port import Broker
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
 from mtaq.model.errors import BrokerError, BrokerUnavailable
 from mtaq.model.queue_message import BrokerState
+from mtaq.storage import catalogue
 
 #: How long a gap outlasts its process. Redelivered messages go to the head of the outbox, so they are consumed by then.
 GAP_RETENTION_S = 900.0
@@ -30,10 +31,6 @@ ANNOUNCE_TIMEOUT_S = 2.0
 
 _parse_announcement = re.compile(rb"journal gap (\d{1,19}) (\d{1,9})").fullmatch
 
-#: Each process numbers its gaps, so that a late announcement cannot reopen a closed one.
-_SCHEMA = """CREATE TABLE IF NOT EXISTS mtaq_journal_gaps (
-    writer text PRIMARY KEY, opened integer NOT NULL, closed integer NOT NULL, server_started_at timestamptz,
-    seen_at timestamptz NOT NULL)"""
 _REPORT = """
 INSERT INTO mtaq_journal_gaps AS old
 VALUES (%(writer)s, %(opened)s, %(closed)s, CASE WHEN %(is_running)s THEN pg_postmaster_start_time() END, now())
@@ -76,7 +73,7 @@ class JournalGaps:
         self._listening_since = math.inf
         self._announce_task: asyncio.Task[None] | None = None
         self._find_task: asyncio.Task[bool] | None = None
-        database.add_schema(_SCHEMA)
+        database.add_schema(*catalogue.CLUSTER_JOURNAL_GAPS.statements)
 
     @property
     def is_open(self) -> bool:

@@ -17,6 +17,7 @@ import orjson
 
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
 from mtaq.localdb.journal import RETENTION_S, UNSETTLED_RETENTION_S
+from mtaq.storage import catalogue
 
 #: The states of a row. Its owner is sending the content, or has recorded an outcome and is publishing the results.
 SENDING, RECORDED = "s", "r"
@@ -31,51 +32,10 @@ NO_OWNER = 0
 MAX_LINGER_S = 0.005
 PRUNE_ROWS = 5000
 
-#: ``number`` is the ordinal among identical messages without an ID, and otherwise 1; a settled row with 0 is vacant.
-#: ``written_at`` is rounded to the hour, so that an update rarely touches an index. The check avoids the table lock
-#: that ``CREATE INDEX IF NOT EXISTS`` takes.
-_SCHEMA = """DO $$ BEGIN
-IF to_regclass('mtaq_journal') IS NULL THEN
-    CREATE TABLE mtaq_journal (
-        key uuid PRIMARY KEY, owner bigint NOT NULL, written_at timestamptz NOT NULL, number integer NOT NULL,
-        state "char" NOT NULL, outcome text) WITH (fillfactor = 80);
-    CREATE INDEX ON mtaq_journal (written_at);
-END IF;
-IF to_regclass('mtaq_journal_copies') IS NULL THEN
-    CREATE TABLE mtaq_journal_copies (key uuid PRIMARY KEY, written_at timestamptz NOT NULL, copies integer NOT NULL);
-    CREATE INDEX ON mtaq_journal_copies (written_at);
-END IF;
-END $$"""
 
-#: A function, because the server caches its plans even behind a connection pooler, which saves a third of the CPU time.
-#: Other versions of mtaq may be calling it, so a changed definition needs a new name. Like ``_COPY``, it returns a row
-#: with the accepted keys only if some were rejected, and expects sorted keys, so that concurrent calls cannot deadlock.
-_WRITE_FUNCTION = """DO $$ BEGIN
-IF to_regproc('mtaq_journal_write') IS NULL THEN
-    CREATE FUNCTION mtaq_journal_write(
-        writer bigint, keys uuid[], numbers integer[], states "char"[], outcomes text, counted uuid[], counts integer[]
-    ) RETURNS SETOF text LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan AS $body$ BEGIN
-        RETURN QUERY WITH written AS (
-            INSERT INTO mtaq_journal AS stored
-            SELECT key, writer, date_trunc('hour', now()), number, state, outcome
-            FROM unnest(keys, numbers, states, string_to_array(outcomes, chr(10), '-'))
-                AS batch (key, number, state, outcome)
-            ON CONFLICT (key) DO UPDATE
-            SET owner = writer, written_at = excluded.written_at, number = excluded.number, state = excluded.state,
-                outcome = coalesce(excluded.outcome, stored.outcome)
-            WHERE CASE stored.state WHEN 'd' THEN stored.number < excluded.number ELSE stored.owner = writer END
-            RETURNING key)
-        SELECT string_agg(key::text, ',') FROM written HAVING count(*) < cardinality(keys);
-        IF cardinality(counted) > 0 THEN
-            INSERT INTO mtaq_journal_copies AS stored
-            SELECT key, date_trunc('hour', now()), copies FROM unnest(counted, counts) AS batch (key, copies)
-            ON CONFLICT (key) DO UPDATE SET written_at = excluded.written_at, copies = stored.copies + excluded.copies;
-        END IF;
-    END $body$;
-END IF;
-END $$"""
 _WRITE = """
 SELECT mtaq_journal_write(%(owner)s, %(keys)s, %(numbers)s, %(states)s, %(outcomes)s, %(counted)s, %(counts)s)"""
+#: Like ``mtaq_journal_write``, it expects sorted keys, and returns the accepted ones only if some were rejected.
 _COPY = """
 WITH written AS (
     INSERT INTO mtaq_journal AS stored
@@ -187,7 +147,7 @@ class JournalTable:
         self._linger_until = 0.0
         self._batch_ready = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        database.add_schema(_SCHEMA, _WRITE_FUNCTION)
+        database.add_schema(*catalogue.CLUSTER_JOURNAL.statements)
 
     def write(self, change: RowChange) -> asyncio.Future[bool | None]:
         """Write a row; the result is false if another process has it, and ``None`` if the database is unavailable."""

@@ -15,6 +15,7 @@ from pathlib import Path
 from mtaq.broker.port import Broker
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
 from mtaq.model.errors import BrokerError
+from mtaq.storage import catalogue
 from mtaq.telemetry.tasks import BackgroundTasks
 
 RENEW_INTERVAL_S = 1.0
@@ -27,8 +28,6 @@ MAX_RENEWAL_GAP_S = 3.0
 
 HEARTBEAT_PREFIX = b"lease "
 
-_SCHEMA = """CREATE TABLE IF NOT EXISTS mtaq_processes (
-    id bigint PRIMARY KEY, instance text NOT NULL, role text NOT NULL, expires_at timestamptz NOT NULL)"""
 _RENEW = """
 WITH peers AS (
     UPDATE mtaq_processes SET expires_at = now() + make_interval(secs => %(lease_s)s)
@@ -43,7 +42,7 @@ _RELEASE = "DELETE FROM mtaq_processes WHERE id = %s"
 
 def read_instance_id(run_directory: Path) -> str:
     """Return the instance ID, which is the same for all processes that share a run directory and its counters."""
-    path = run_directory / "instance-id"
+    path = run_directory / catalogue.INSTANCE_ID
     if not path.exists():
         temp_path = path.with_name(f"{path.name}.{secrets.token_hex(8)}")
         temp_path.write_text(secrets.token_hex(8))
@@ -76,7 +75,7 @@ class Lease:
         self._disconnected_peer_ids: set[int] = set()
         self._renewed_at = self._renewing_since = -math.inf
         self._tasks = BackgroundTasks()
-        database.add_schema(_SCHEMA)
+        database.add_schema(*catalogue.CLUSTER_PROCESSES.statements)
 
     @property
     def is_current(self) -> bool:

@@ -13,18 +13,12 @@ from typing import NamedTuple
 from mtaq.cluster.batcher import Batcher
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
 from mtaq.cluster.expiry import keep_deleting_expired
+from mtaq.storage import catalogue
 
 #: The longest that a login waits for the database.
 TIMEOUT_S = 2.0
 _USER_HASH_BYTES, _PASSWORD_HASH_BYTES = 3, 2
 
-_SCHEMA = (
-    # Unlogged: a failure costs no disk sync, and the hashes stay out of the WAL archive.
-    """CREATE UNLOGGED TABLE IF NOT EXISTS mtaq_login_failures (
-        client bytea NOT NULL, user_hash bytea NOT NULL, password_hash bytea NOT NULL,
-        expires_at timestamptz NOT NULL)""",
-    "CREATE INDEX IF NOT EXISTS mtaq_login_failures_client ON mtaq_login_failures (client)",
-)
 _INSERT = """
 INSERT INTO mtaq_login_failures
 SELECT *, now() + make_interval(secs => %s) FROM unnest(%b::bytea[], %b::bytea[], %b::bytea[])"""
@@ -59,7 +53,7 @@ class SharedLoginFailures:
         self._prefix = f"{service} ".encode()
         self._window_s = window_s
         self._batcher = Batcher(self._record_and_count, timeout_s=TIMEOUT_S)
-        database.add_schema(*_SCHEMA)
+        database.add_schema(*catalogue.CLUSTER_LOGINS.statements)
 
     async def run(self) -> None:
         """Delete expired failures until cancelled."""

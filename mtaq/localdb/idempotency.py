@@ -12,17 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mtaq.localdb.local_store import PRUNE_BATCH_SIZE, LocalStore, StoreSpec
+from mtaq.storage import catalogue
 
-FORMAT_VERSION = 1
-
-_SCHEMA = """
-CREATE TABLE claims (
-    key BLOB PRIMARY KEY,
-    owner TEXT NOT NULL,
-    expires_at INTEGER NOT NULL   -- seconds since 1970
-) WITHOUT ROWID;
-CREATE INDEX by_end ON claims (expires_at);
-"""
 _PRUNE = "DELETE FROM claims WHERE key IN (SELECT key FROM claims WHERE expires_at <= ? ORDER BY expires_at LIMIT ?)"
 
 
@@ -48,9 +39,8 @@ class IdempotencyKeys:
         self._store = LocalStore(
             StoreSpec(
                 name="idempotency keys",
-                path=directory / "claims.db",
-                schema=_SCHEMA,
-                format_version=FORMAT_VERSION,
+                path=directory / catalogue.IDEMPOTENCY_DB,
+                database=catalogue.IDEMPOTENCY_DB,
                 prune=lambda connection: connection.execute(_PRUNE, (self._now(), PRUNE_BATCH_SIZE)).rowcount,
                 prune_interval_s=10.0,
                 timeout_s=30.0,

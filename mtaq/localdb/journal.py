@@ -25,24 +25,12 @@ import orjson
 from mtaq.localdb.group_commit import GroupCommit, OnState
 from mtaq.localdb.local_store import PRUNE_BATCH_SIZE, PrunedStore, StoreSpec
 from mtaq.model.outcome import Outcome
+from mtaq.storage import catalogue
 
-FORMAT_VERSION = 1
 RETENTION_S = 7 * 86400
 UNSETTLED_RETENTION_S = 60 * 86400
 _TIMEOUT_S = 30.0
 
-#: Keys are random, so a rowid table limits random writes to the index. Files created WITHOUT ROWID are compatible.
-_SCHEMA = """
-CREATE TABLE entries (
-    key BLOB PRIMARY KEY,
-    data BLOB NOT NULL,            -- JSON
-    settled INTEGER NOT NULL,      -- its retries, bounces and results are confirmed
-    recorded_at INTEGER NOT NULL   -- seconds since 1970
-);
-CREATE INDEX by_age ON entries (recorded_at);
-CREATE TABLE probe (content BLOB);
-INSERT INTO probe VALUES (zeroblob(65536));
-"""
 _INSERT = "INSERT OR REPLACE INTO entries VALUES {}"
 _SETTLE_SQL = "UPDATE entries SET settled = 1 WHERE key IN ({})"
 #: Rows per statement. Each row count needs its own entry in Python's cache of 128 prepared statements.
@@ -126,7 +114,7 @@ class Journal(GroupCommit[_Operation, _Result]):
             ).rowcount
 
         spec = StoreSpec(
-            name="delivery journal", path=directory / "journal.db", schema=_SCHEMA, format_version=FORMAT_VERSION,
+            name="delivery journal", path=directory / catalogue.JOURNAL_DB, database=catalogue.JOURNAL_DB,
             prune=prune, prune_interval_s=_PRUNE_INTERVAL_S, first_prune_delay_s=_FIRST_PRUNE_DELAY_S,
             timeout_s=_TIMEOUT_S,
         )  # fmt: skip

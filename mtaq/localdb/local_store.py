@@ -17,6 +17,8 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from mtaq.localdb.file_locks import RangeLocks
 from mtaq.localdb.group_commit import GroupCommit
 from mtaq.localdb.sqlite_file import SqliteFile, make_private_directory
+from mtaq.storage import catalogue
+from mtaq.storage.items import SqliteDatabase
 
 T = TypeVar("T")
 Op = TypeVar("Op")
@@ -32,6 +34,7 @@ class StoreSpec(NamedTuple):
 
     Attributes:
         name: Used in error messages.
+        database: Its entry in the catalogue, which has the schema.
         prune: Deletes expired rows and returns their number; called every *prune_interval_s* inside a transaction.
         timeout_s: The longest wait for an operation.
         erases: Whether pruned rows are personal data, of which the files must keep no trace.
@@ -39,8 +42,7 @@ class StoreSpec(NamedTuple):
 
     name: str
     path: Path
-    schema: str
-    format_version: int
+    database: SqliteDatabase
     prune: Callable[[sqlite3.Connection], int]
     prune_interval_s: float
     timeout_s: float
@@ -119,8 +121,9 @@ class PrunedStore(ABC, Generic[Op, T]):
         spec = self._spec
         if self._locks is None or self._file is None:
             make_private_directory(spec.path.parent)
-            self._locks = RangeLocks(spec.path.with_name("locks"))
-            self._file = SqliteFile(spec.path, self._locks, schema=spec.schema, format_version=spec.format_version)
+            self._locks = RangeLocks(spec.path.with_name(catalogue.WRITE_LOCKS.name))
+            schema, format_version = spec.database.schema.script, spec.database.format_version
+            self._file = SqliteFile(spec.path, self._locks, schema=schema, format_version=format_version)
         self._file.open()
         if spec.erases:
             self._file.connection.execute("PRAGMA secure_delete = ON").fetchall()

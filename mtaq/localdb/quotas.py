@@ -21,20 +21,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mtaq.localdb.local_store import LocalStore, StoreSpec
+from mtaq.storage import catalogue
 
-FORMAT_VERSION = 1
 HOUR_MINUTES, DAY_MINUTES = 60, 1440
 #: A bucket may be this far ahead of the reader without a clock error.
 MAX_SKEW_MINUTES = 1
 
-_SCHEMA = """
-CREATE TABLE usage (
-    account TEXT NOT NULL,
-    minute INTEGER NOT NULL,   -- minutes since 1970
-    recipients INTEGER NOT NULL,
-    PRIMARY KEY (account, minute)
-) WITHOUT ROWID
-"""
 _SUM_USAGE_SQL = f"""
 SELECT account, sum(recipients * (abs(minute - :now) <= {HOUR_MINUTES})), sum(recipients) FROM usage
 WHERE minute BETWEEN :now - {DAY_MINUTES} AND :now + {DAY_MINUTES}"""  # noqa: S608 - only constants
@@ -100,9 +92,8 @@ class QuotaStore:
         self._store = LocalStore(
             StoreSpec(
                 name="sender quotas",
-                path=data_directory / "quotas" / "quotas.db",
-                schema=_SCHEMA,
-                format_version=FORMAT_VERSION,
+                path=data_directory / catalogue.QUOTAS_DB.relative_path,
+                database=catalogue.QUOTAS_DB,
                 prune=self._prune,
                 prune_interval_s=600.0,
                 timeout_s=15.0,  # with the timeout for publishing, this stays well within a client's own timeout
@@ -162,7 +153,7 @@ class QuotaStore:
         """Return a random ID that identifies this database, and its counts by account and minute."""
 
         def export(connection: sqlite3.Connection) -> tuple[int, list[QuotaCharge]]:
-            connection.execute("CREATE TABLE IF NOT EXISTS identity (id INTEGER NOT NULL)")
+            connection.execute(catalogue.QUOTAS_IDENTITY.script)
             new_id = secrets.randbits(62) + 1
             connection.execute("INSERT INTO identity SELECT ? WHERE NOT EXISTS (SELECT 1 FROM identity)", (new_id,))
             rows = connection.execute("SELECT account, minute, recipients FROM usage").fetchall()

@@ -18,7 +18,8 @@ from sqlalchemy import Connection, delete, func, insert, inspect, select, text
 
 from mtaq.model.times import format_time, parse_time
 from mtaq.state.rows import to_json
-from mtaq.state.tables import CREATE_CHANGE_LOG, change_log
+from mtaq.state.tables import change_log
+from mtaq.storage import catalogue
 
 #: Number of audit records retained.
 MAX_RECORDS = 20_000
@@ -88,7 +89,7 @@ def record_changes(
     if not inspect(connection).has_table(change_log.name):
         if connection.dialect.name == "postgresql":  # two instances could create the table concurrently
             connection.execute(select(func.pg_advisory_xact_lock(_ADVISORY_LOCK)))
-        connection.execute(text(CREATE_CHANGE_LOG))
+        connection.execute(text(catalogue.AUDIT_LOG.script))
     base_ns = time.time_ns()
     common_columns: dict[str, str | None] = {
         "at": format_time(now),

@@ -19,6 +19,7 @@ from sqlalchemy import Connection, func, inspect, select, text
 from mtaq.model.times import format_time
 from mtaq.state.database import Database
 from mtaq.state.rule_set import LiveRules
+from mtaq.storage import catalogue
 from mtaq.telemetry.query import Query, Term
 
 #: The name of the version counter, and the key in ``LiveRules.tables``.
@@ -30,12 +31,6 @@ ANY_RECIPIENT = ""
 
 _RECEIPT_LIFETIME = timedelta(days=1)
 _ADVISORY_LOCK = 0x6D746171  # the same advisory lock that migrations take
-_CREATE_TABLES = (
-    "CREATE TABLE IF NOT EXISTS mtaq_cancel_requests (id TEXT PRIMARY KEY, revision INTEGER NOT NULL,"
-    " definition TEXT NOT NULL, expires_at VARCHAR(19) NOT NULL)",
-    "CREATE TABLE IF NOT EXISTS mtaq_cancel_receipts (request TEXT NOT NULL, copy_id TEXT NOT NULL,"
-    " receipt TEXT NOT NULL, expires_at VARCHAR(19) NOT NULL, PRIMARY KEY (request, copy_id))",
-)
 _SAVE_REQUEST = (
     "INSERT INTO mtaq_cancel_requests VALUES (:id, 1, :definition, :expires_at)"
     " ON CONFLICT (id) DO UPDATE SET revision = mtaq_cancel_requests.revision + 1, definition = excluded.definition"
@@ -108,7 +103,7 @@ def save_cancellation(database: Database, cancellation: Cancellation, *, now: da
         if not inspect(connection).has_table("mtaq_cancel_receipts"):
             if connection.dialect.name == "postgresql":  # two instances could create the tables concurrently
                 connection.execute(select(func.pg_advisory_xact_lock(_ADVISORY_LOCK)))
-            for statement in _CREATE_TABLES:
+            for statement in catalogue.CANCELLATIONS.statements:
                 connection.execute(text(statement))
         connection.execute(text("DELETE FROM mtaq_cancel_requests WHERE expires_at <= :now"), {"now": format_time(now)})
         connection.execute(text("DELETE FROM mtaq_cancel_receipts WHERE expires_at <= :now"), {"now": format_time(now)})
@@ -164,7 +159,7 @@ class CancellationSync:
                 rows = [{"message": message, "recipient": recipient} for message, recipient in table.used_legacy_keys]
                 connection.execute(text(_COUNT_LEGACY), rows)
         with database.transaction(writes=bool(table.receipts)) as connection:
-            if inspect(connection).has_table("mtaq_cancellations"):
+            if inspect(connection).has_table(catalogue.LEGACY_CANCELLATIONS.name):
                 for row in connection.execute(text(_SELECT_LEGACY), parameters):
                     table.legacy[row.message, row.recipient] = bool(row.bounce), row.seen_before
             if not inspect(connection).has_table("mtaq_cancel_receipts"):

@@ -30,6 +30,7 @@ from mtaq.state.engine import create_sqlite_file, format_database_error, is_tran
 from mtaq.state.rule import Rule, get_rule_type
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.tables import MIGRATIONS, Migration
+from mtaq.storage import catalogue
 
 T = TypeVar("T")
 
@@ -122,7 +123,7 @@ class Database:
                     key="database-address",
                 )
             if version == 0:
-                connection.execute(text(tables.CREATE_FORMAT))
+                connection.execute(text(catalogue.RULES_FORMAT.script))
                 connection.execute(insert(tables.format_table).values(format=0))
             if engine.dialect.name == "postgresql":
                 # A published table without a key rejects updates. Only its owner may change that.

@@ -18,17 +18,12 @@ from mtaq.state.database import Database
 from mtaq.state.engine import sqlite_path
 from mtaq.state.suppression_store import SuppressionStore
 from mtaq.state.suppressions import Suppression
+from mtaq.storage import catalogue
 
 #: After this time, an unfinished claim counts as abandoned.
 CLAIM_TIMEOUT_S = 60
 _PRUNE_BATCH_SIZE = 5000
 
-_CREATE_KEY_TABLE = "CREATE TABLE IF NOT EXISTS mtaq_feedback_secret (id INTEGER PRIMARY KEY, secret TEXT NOT NULL)"
-#: A key is a token, or a token and a type of feedback. The value of the latter is ``claimed`` or ``published``.
-_CREATE_ENTRIES = (
-    "CREATE TABLE IF NOT EXISTS mtaq_feedback (key TEXT PRIMARY KEY, value TEXT NOT NULL, expires_at BIGINT NOT NULL)",
-    "CREATE INDEX IF NOT EXISTS mtaq_feedback_expires_at ON mtaq_feedback (expires_at)",
-)
 _PUT = (
     "INSERT INTO mtaq_feedback VALUES (:key, :value, :expires_at)"
     " ON CONFLICT (key) DO UPDATE SET value = excluded.value, expires_at = excluded.expires_at"
@@ -50,7 +45,8 @@ class FeedbackStore:
         path = sqlite_path(address)
         self._rules = self._entries = Database(address)
         if path is not None:
-            self._entries = Database(f"sqlite://{quote(str(path.with_suffix('.feedback.db')))}", migrations=())
+            entries_path = path.with_suffix(catalogue.FEEDBACK_DB_SUFFIX)
+            self._entries = Database(f"sqlite://{quote(str(entries_path))}", migrations=())
 
     def close(self) -> None:
         """Close the connections."""
@@ -60,7 +56,7 @@ class FeedbackStore:
     def load_secret(self) -> bytes:
         """Return the secret, which is generated on first use."""
         with self._rules.versioned_transaction("feedback") as connection:  # one process at a time
-            connection.execute(text(_CREATE_KEY_TABLE))
+            connection.execute(text(catalogue.FEEDBACK_SECRET.script))
             connection.execute(
                 text("INSERT INTO mtaq_feedback_secret VALUES (1, :secret) ON CONFLICT DO NOTHING"),
                 {"secret": secrets.token_hex(32)},
@@ -73,7 +69,7 @@ class FeedbackStore:
         is_shared = self._entries is self._rules
         lock = self._rules.versioned_transaction("feedback") if is_shared else self._entries.transaction(writes=True)
         with lock as connection:
-            for statement in _CREATE_ENTRIES:
+            for statement in catalogue.FEEDBACK.statements:
                 connection.execute(text(statement))
         return self.load_secret()
 

@@ -21,8 +21,8 @@ from mtaq.state import tables
 from mtaq.state.database import Database, open_database
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.suppression_store import SuppressionStore
+from mtaq.storage import catalogue
 
-_DATABASE_FILE_NAME = "mtaq.db"
 _SQLITE_SUFFIXES = ("journal", "wal", "shm")
 #: Rule types that only the SMTP server applies.
 _INBOUND_RULES = ("local_addresses", "blocks")
@@ -37,10 +37,10 @@ def merge_data_directory(source: Path, target: Path) -> list[str]:
         MtaqError: One of the databases cannot be used.
     """
     report_lines: list[str] = []
-    if (source / _DATABASE_FILE_NAME).exists():
+    if (source / catalogue.RULES_DB).exists():
         with tempfile.TemporaryDirectory(dir=target) as temp_directory:
             # Opening a database may recover or migrate it, so use a copy.
-            for path in source.glob(f"{_DATABASE_FILE_NAME}*"):
+            for path in source.glob(f"{catalogue.RULES_DB.name}*"):
                 shutil.copy(path, temp_directory)
             with (
                 open_database(_make_address(Path(temp_directory))) as old_database,
@@ -54,7 +54,7 @@ def merge_data_directory(source: Path, target: Path) -> list[str]:
 
 
 def _make_address(directory: Path) -> str:
-    return f"sqlite://{quote(str(directory.absolute() / _DATABASE_FILE_NAME))}"
+    return f"sqlite://{quote(str(directory.absolute() / catalogue.RULES_DB))}"
 
 
 def _merge_rules(old_database: Database, new_database: Database) -> Iterator[str]:
@@ -86,7 +86,7 @@ def _merge_suppressions(old_database: Database, new_database: Database) -> int:
 def _merge_change_log(old_database: Database, new_database: Database) -> None:
     with old_database.transaction() as reader, new_database.transaction(writes=True) as writer:
         if inspect(reader).has_table(tables.change_log.name):
-            writer.execute(text(tables.CREATE_CHANGE_LOG))
+            writer.execute(text(catalogue.AUDIT_LOG.script))
             for row in reader.execute(select(tables.change_log)).mappings():
                 writer.execute(insert(tables.change_log).prefix_with("OR IGNORE"), dict(row))
 

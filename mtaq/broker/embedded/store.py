@@ -46,6 +46,7 @@ from mtaq.localdb.file_locks import RangeLocks
 from mtaq.localdb.sqlite_file import FIRST_FREE_BYTE, SqliteFile, make_private_directory
 from mtaq.model.errors import TopologyMismatch, UnconfirmedPublish
 from mtaq.model.queue_message import MAX_URGENT_STREAK, URGENT_PRIORITY, QueueSpec
+from mtaq.storage import catalogue
 
 #: Polling interval for other processes' commits; it resets to the minimum after each one.
 _POLL_MIN_S, _POLL_MAX_S = 0.002, 0.015
@@ -62,7 +63,6 @@ _MAX_FETCH_BYTES = 16 << 20
 #: Maximum bytes listed per transaction.
 _MAX_LIST_BYTES = 4 << 20
 
-_DATABASE_FILE_NAME = "queue.db"
 
 FetchedMessages = list[tuple[Subscription, list[QueueRow]]]
 
@@ -113,13 +113,13 @@ class QueueStore:
         """Open the database, check that it is writable, and requeue orphaned messages."""
         if self._locks is None or self._file is None:
             make_private_directory(self._directory)
-            self._locks = RangeLocks(self._directory / "locks")
+            self._locks = RangeLocks(self._directory / catalogue.QUEUE_LOCKS)
             self._locks.try_lock(self._owner_id)
             self._file = SqliteFile(
-                self._directory / _DATABASE_FILE_NAME,
+                self._directory / catalogue.QUEUE_DB,
                 self._locks,
-                schema=tables.SCHEMA,
-                format_version=tables.FORMAT_VERSION,
+                schema=catalogue.QUEUE_DB.schema.script,
+                format_version=catalogue.QUEUE_DB.format_version,
             )
         self._file.open()
         self._queues = {}
@@ -223,7 +223,7 @@ class QueueStore:
         if not publishes:
             return
         disk = measure_disk_space(self._directory)
-        budget = DiskBudget(connection, self._directory / _DATABASE_FILE_NAME, disk, is_consuming=bool(self._unacked))
+        budget = DiskBudget(connection, self._directory / catalogue.QUEUE_DB, disk, is_consuming=bool(self._unacked))
         accepted_publishes: list[tuple[int, Publish]] = []
         for index, publish in publishes:
             queue_info = self._find_queue(connection, publish.queue, ladder=publish.delay_s > 0)
@@ -339,7 +339,7 @@ class QueueStore:
         )
 
     def _should_vacuum(self, connection: sqlite3.Connection) -> bool:
-        size_bytes = (self._directory / _DATABASE_FILE_NAME).stat().st_size
+        size_bytes = (self._directory / catalogue.QUEUE_DB).stat().st_size
         self._is_disk_low = measure_disk_space(self._directory).is_low and size_bytes > tables.used_bytes(connection)
         return self._is_disk_low or tables.is_mostly_empty(connection)
 

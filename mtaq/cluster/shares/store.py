@@ -15,16 +15,11 @@ import orjson
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.shares.records import DAILY_PREFIX, PermitPool
 from mtaq.net.slots import make_tag
+from mtaq.storage import catalogue
 
 #: How often each agent reports. One that misses three reports counts as cut off.
 REPORT_INTERVAL_S = 2.0
 
-_SCHEMA = (
-    """CREATE TABLE IF NOT EXISTS mtaq_limit_shares (
-        key text PRIMARY KEY, version bigint NOT NULL, record text NOT NULL) WITH (fillfactor = 50)""",
-    """CREATE TABLE IF NOT EXISTS mtaq_limit_usage (
-        instance text PRIMARY KEY, reported_at timestamptz NOT NULL, usage text NOT NULL)""",
-)
 _IS_RECENT = f"reported_at > now() - interval '{3 * REPORT_INTERVAL_S} seconds'"
 _READ = f"""
 SELECT extract(epoch FROM now())::float8,
@@ -110,7 +105,7 @@ class ShareStore:
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
-        database.add_schema(*_SCHEMA)
+        database.add_schema(*catalogue.CLUSTER_LIMITS.statements)
 
     async def read(self) -> Snapshot:
         """Return a consistent snapshot."""

@@ -21,6 +21,7 @@ from mtaq.console.problems import FieldError
 from mtaq.limits.lru import lru_put
 from mtaq.localdb.group_commit import DiskError
 from mtaq.localdb.local_store import LocalStore, StoreSpec
+from mtaq.storage import catalogue
 
 #: The oldest requests are evicted beyond this number.
 MAX_REQUESTS = 100_000
@@ -29,15 +30,6 @@ MAX_SECRET_RESPONSES = 100
 IDEMPOTENCY_HEADER = "Idempotency-Key"
 
 _PRUNE_INTERVAL_S = 2.0
-
-#: Earlier releases created the same tables without a format version.
-_SCHEMA = """
-CREATE TABLE IF NOT EXISTS requests (
-  number INTEGER PRIMARY KEY, name BLOB UNIQUE NOT NULL, content BLOB NOT NULL, ends_at INTEGER NOT NULL,
-  status INTEGER, answer BLOB
-);
-CREATE INDEX IF NOT EXISTS by_expiry ON requests (ends_at);
-"""
 
 
 class StoredResponse(NamedTuple):
@@ -120,7 +112,7 @@ class IdempotencyStore:
         self._secret_responses = SecretResponses()
         self._store = LocalStore(
             StoreSpec(
-                name="API requests", path=path, schema=_SCHEMA, format_version=1, timeout_s=15.0,
+                name="API requests", path=path, database=catalogue.API_REQUESTS_DB, timeout_s=15.0,
                 prune=self._prune, prune_interval_s=_PRUNE_INTERVAL_S, erases=True,
             )
         )  # fmt: skip

@@ -14,13 +14,11 @@ from typing import Any
 
 import orjson
 
-from mtaq.console.mail.indexing import ROWS_PER_SECOND, SCHEMA, Indexer
+from mtaq.console.mail.indexing import ROWS_PER_SECOND, Indexer
 from mtaq.console.stats import report_counts, site_hours
 from mtaq.localdb.temp_files import choose_temp_store
+from mtaq.storage import catalogue
 from mtaq.telemetry.query import fold_case
-
-#: The schema version. An index with a different version is rebuilt.
-SCHEMA_VERSION = 10
 
 #: Evict at least this much at once, so that eviction is rare.
 _MIN_EVICTION_FRACTION = 0.05
@@ -45,16 +43,16 @@ class MailIndex:
             sqlite3.Error: The file cannot be opened.
         """
         self._path = path
+        schema, version = catalogue.CONSOLE_INDEX.schema.script, catalogue.CONSOLE_INDEX.format_version
         with _OPEN_LOCK:
             self._db = self._open()
-            if self._db.execute("PRAGMA user_version").fetchone()[0] != SCHEMA_VERSION:
+            if self._db.execute("PRAGMA user_version").fetchone()[0] != version:
                 self._db.close()
                 for suffix in ("", "-wal", "-shm"):
                     path.with_name(path.name + suffix).unlink(missing_ok=True)
                 self._db = self._open()
                 self._db.executescript(
-                    f"PRAGMA auto_vacuum = INCREMENTAL; VACUUM; {SCHEMA} {site_hours.SCHEMA} {report_counts.SCHEMA}"
-                    f" PRAGMA user_version = {SCHEMA_VERSION}"
+                    f"PRAGMA auto_vacuum = INCREMENTAL; VACUUM; {schema} PRAGMA user_version = {version}"
                 )
         self._indexer = Indexer(self._db, outbox)
 

@@ -28,31 +28,6 @@ STATES = ("waiting", "delivered", "failed", "refused", "consumed", "unknown")
 #: host's history arrives late, and the time needs no index.
 ROWS_PER_SECOND = 1 << 20
 
-# ``last`` is the time of a worker's latest event, and ``noted`` that of an operator's or the console's. ``node`` is the
-# host whose clock gave that time, or NULL if it was corrected. ``owner`` is NULL unless the message was injected.
-# ``copy_id`` is empty until a delivery event names the copy, and in the history of mtaq 0.2. ``feedback`` lists
-# the types of verified feedback, each followed by a space, and ``reported`` is the time of the latest report.
-SCHEMA = """
-CREATE TABLE sites (id INTEGER PRIMARY KEY, name TEXT UNIQUE NOT NULL);
-CREATE TABLE nodes (id INTEGER PRIMARY KEY, name TEXT UNIQUE NOT NULL);
-CREATE TABLE files (name TEXT PRIMARY KEY, position INTEGER NOT NULL) WITHOUT ROWID;
-CREATE TABLE messages (
-  number INTEGER PRIMARY KEY, id TEXT NOT NULL COLLATE NOCASE, recipient TEXT NOT NULL, at REAL NOT NULL,
-  last REAL NOT NULL, state INTEGER NOT NULL, cause TEXT, sender TEXT, size INTEGER, subject TEXT, folded_subject TEXT,
-  tags TEXT, client TEXT, header_id TEXT, queue TEXT, owner TEXT, keeps_content INTEGER, next_at REAL, site INTEGER,
-  host TEXT, source TEXT, attempts INTEGER, code INTEGER, enhanced TEXT, answer TEXT, noted REAL, is_cancelled INTEGER,
-  node INTEGER, copy_id TEXT NOT NULL COLLATE NOCASE, parent_id TEXT, user TEXT, feedback TEXT, reported REAL
-);
-CREATE UNIQUE INDEX by_id ON messages (id, recipient, copy_id);
-CREATE INDEX by_copy_id ON messages (copy_id);
-CREATE INDEX by_parent_id ON messages (parent_id) WHERE parent_id IS NOT NULL;
-CREATE INDEX by_recipient ON messages (recipient);
-CREATE INDEX by_sender ON messages (sender);
-CREATE INDEX by_header_id ON messages (header_id) WHERE header_id IS NOT NULL;
-CREATE INDEX by_site ON messages (site) WHERE site IS NOT NULL;
-CREATE INDEX waiting ON messages (site, cause, next_at, at) WHERE state = 0;
-CREATE INDEX undelivered ON messages (state) WHERE state <> 1;
-"""
 
 Record = Mapping[str, Any]
 Row = dict[str, Any]

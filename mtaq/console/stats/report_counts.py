@@ -13,12 +13,6 @@ from mtaq.console.schemas import Headline, ReportTable
 if TYPE_CHECKING:
     from mtaq.console.mail.index import MailIndex
 
-SCHEMA = """
-CREATE TABLE report_counts (
-  id TEXT NOT NULL, domain TEXT NOT NULL, kind TEXT NOT NULL, at REAL NOT NULL, passed INTEGER NOT NULL,
-  failed INTEGER NOT NULL, why TEXT NOT NULL, PRIMARY KEY (id, domain)
-) WITHOUT ROWID;
-"""
 
 #: The report kind for each event. If it is empty, the event's own field gives the kind.
 EVENTS = {"report.recognised": "", "tls.reported": "ours"}

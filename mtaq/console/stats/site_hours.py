@@ -13,22 +13,6 @@ from typing import NamedTuple
 
 from mtaq.console.stats.replies import normalize_reply
 
-SCHEMA = """
-CREATE TABLE site_hours (
-  hour INTEGER NOT NULL, site INTEGER NOT NULL, delivered INTEGER NOT NULL, deferred INTEGER NOT NULL,
-  failed INTEGER NOT NULL, PRIMARY KEY (site, hour)
-) WITHOUT ROWID;
-CREATE TABLE site_failures (
-  hour INTEGER NOT NULL, site INTEGER NOT NULL, code INTEGER NOT NULL, enhanced TEXT NOT NULL, answer TEXT NOT NULL,
-  number INTEGER NOT NULL, PRIMARY KEY (site, code, enhanced, answer, hour)
-) WITHOUT ROWID;
-"""
-"""The tables of hourly counts.
-
-Hours are numbered from the Unix epoch, and a site or code of 0 means none. The site comes first in the primary key
-because queries group by it.
-"""
-
 HOUR_S = 3600
 #: Older hours are merged into daily rows.
 _HOURLY_RETENTION_HOURS = 25

@@ -3,15 +3,16 @@
 import contextlib
 import sqlite3
 
-from mtaq.broker.embedded import EmbeddedBroker, tables
+from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.queue_message import INBOX_TYPE, QueueMessage
+from mtaq.storage import catalogue
 from tests.support.queues import Inbox
 from tests.support.waiting import MAX_WAIT_S
 
 
 async def test_embedded_queue_database_without_queued_at_column_opens_with_messages_intact(tmp_path):
     with contextlib.closing(sqlite3.connect(tmp_path / "queue.db")) as database:
-        database.executescript(f"""{tables.SCHEMA}
+        database.executescript(f"""{catalogue.QUEUE_DB.schema.script}
             PRAGMA user_version = 1;
             ALTER TABLE messages DROP COLUMN queued_at;
             INSERT INTO queues VALUES (1, 'inbox', 0);

@@ -12,12 +12,15 @@ from mtaq.broker.embedded.operations import Publish
 from mtaq.localdb.file_locks import RangeLocks
 from mtaq.localdb.sqlite_file import SqliteFile
 from mtaq.model.queue_message import QueueSpec
+from mtaq.storage import catalogue
 
 pytestmark = pytest.mark.compiled
 
 
 def test_vacuum_shrinks_emptied_database(tmp_path: Path) -> None:
-    file = SqliteFile(tmp_path / "q.db", RangeLocks(tmp_path / "l"), schema=tables.SCHEMA, format_version=1)
+    file = SqliteFile(
+        tmp_path / "q.db", RangeLocks(tmp_path / "l"), schema=catalogue.QUEUE_DB.schema.script, format_version=1
+    )
     file.open()
     body = os.urandom(30_000)
     with file.transaction() as connection:
@@ -36,7 +39,9 @@ def test_vacuum_shrinks_emptied_database(tmp_path: Path) -> None:
 
 
 def test_only_the_consumer_that_fetched_a_message_can_ack_or_requeue_it(tmp_path: Path) -> None:
-    file = SqliteFile(tmp_path / "q.db", RangeLocks(tmp_path / "l"), schema=tables.SCHEMA, format_version=1)
+    file = SqliteFile(
+        tmp_path / "q.db", RangeLocks(tmp_path / "l"), schema=catalogue.QUEUE_DB.schema.script, format_version=1
+    )
     file.open()
     with file.transaction() as connection:
         tables.declare(connection, QueueSpec(name="q"))

@@ -8,7 +8,6 @@ import pytest
 from mtaq.cluster import lease as leases
 from mtaq.cluster.api_requests import ApiRequestTable
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
-from mtaq.cluster.history_table import _SCHEMA as HISTORY_SCHEMA
 from mtaq.cluster.idempotency import SharedIdempotencyKeys
 from mtaq.cluster.journal_table import JournalTable
 from mtaq.cluster.lease import Lease, read_instance_id
@@ -17,6 +16,7 @@ from mtaq.cluster.quota_tables import QuotaTables
 from mtaq.model.times import utc_now
 from mtaq.state.database import Database, StateUnavailable
 from mtaq.state.tables import MIGRATIONS
+from mtaq.storage import catalogue
 from tests.support.waiting import MAX_WAIT_S
 
 TABLE = "CREATE TABLE IF NOT EXISTS mtaq_example (value int PRIMARY KEY)"
@@ -175,7 +175,7 @@ async def test_existing_schema_needs_no_ownership_and_no_lock(address, admin, tm
         SharedLoginFailures(database, "smtp", window_s=60)
         Lease(database, instance="a", role="deliver", broker=None, exchange=None)
         QuotaTables(database), ApiRequestTable(database), JournalTable(database, 1)
-        database.add_schema(*HISTORY_SCHEMA)
+        database.add_schema(*catalogue.CLUSTER_HISTORY.statements)
         try:
             return await database.query("SELECT current_user", timeout_s=MAX_WAIT_S)
         finally:

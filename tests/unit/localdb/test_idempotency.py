@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from mtaq.localdb import idempotency as module
 from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.localdb.local_store import StoreSpec
 from mtaq.model.errors import BrokerUnavailable, ConfigError
+from mtaq.storage import catalogue
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.compiled
@@ -26,6 +28,7 @@ KEY = b"k" * 32
 #: Claims a hundred keys, prints the ones that it won, and waits to be killed.
 _CLAIMANT = """
 import asyncio, sys
+from dataclasses import replace
 from pathlib import Path
 from mtaq.localdb.idempotency import IdempotencyKeys
 
@@ -119,7 +122,7 @@ async def test_unusable_directory_fails_claims_until_fixed(tmp_path: Path) -> No
 
 
 async def test_newer_file_format_is_a_config_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "FORMAT_VERSION", 2)
+    monkeypatch.setattr(catalogue, "IDEMPOTENCY_DB", replace(catalogue.IDEMPOTENCY_DB, format_version=2))
     async with open_keys(tmp_path) as keys:
         await keys.claim(KEY, "a", ttl_s=9)
     monkeypatch.undo()
