@@ -10,13 +10,11 @@ from dataclasses import replace
 import orjson
 
 from mtaq.broker.port import Broker
-from mtaq.deliver.claimed import RETURNED_RESULT_REASON
 from mtaq.deliver.delays.requeue import parse_properties
+from mtaq.model.amqp_headers import ARRIVED_HEADER, DEAD_QUEUE_HEADER, REDELIVERED_HEADER, REQUEUE, is_returned_result
 from mtaq.model.errors import BadMessage, UnconfirmedPublish
 from mtaq.model.queue_message import (
-    ARRIVED_HEADER,
     OUTBOX_TYPE,
-    REDELIVERED_HEADER,
     REPORT_TYPE,
     RESULT_TYPE,
     QueueMessage,
@@ -30,8 +28,6 @@ from mtaq.model.times import to_unix_ms, utc_now
 #: Message types that must never enter the outbox. They are dead-lettered when their own queue rejects them.
 NON_MAIL_TYPES = frozenset({RESULT_TYPE, REPORT_TYPE})
 
-#: ``mtaq.client`` sets this header on a dead letter to the queue that the script was consuming.
-_QUEUE_HEADER = "queue"
 _LIFETIME_PROPERTIES = ("seen", "maxdelivertime")
 
 
@@ -60,12 +56,12 @@ async def requeue_dead(
 
     def visit(message: ScannedMessage, destination: str) -> QueueMessage | None:
         nonlocal selected_count
-        origin_queue = str(message.headers.get(_QUEUE_HEADER) or outbox)  # the header may have any type
+        origin_queue = DEAD_QUEUE_HEADER.read_or(message.headers, outbox)
         if origin_queue != destination:
             if origin_queue not in destinations:
                 destinations.append(origin_queue)
             return None
-        is_result = message.type in NON_MAIL_TYPES or is_returned_result(message)
+        is_result = message.type in NON_MAIL_TYPES or is_returned_result(message.headers)
         if (origin_queue == outbox and is_result) or not should_requeue(message):
             return None
         selected_count += 1
@@ -90,15 +86,10 @@ async def requeue_dead(
     return total_counts
 
 
-def is_returned_result(message: ScannedMessage) -> bool:
-    """Return whether a dead letter is a result that came back to the outbox, and would be dead-lettered again."""
-    return str(message.headers.get("reason")).startswith(RETURNED_RESULT_REASON)
-
-
 def _copy_for_requeue(message: ScannedMessage) -> QueueMessage:
     """Copy *message* without its dead-letter headers, and mark it as a possible duplicate."""
-    headers = {name: value for name, value in message.headers.items() if name not in ("reason", _QUEUE_HEADER)}
-    return copy_for_republish(message, {**headers, REDELIVERED_HEADER: True}, type=OUTBOX_TYPE)
+    headers = REQUEUE.keep_headers(message.headers) | REDELIVERED_HEADER.write()
+    return copy_for_republish(message, headers, type=OUTBOX_TYPE)
 
 
 def _copy_for_resend(message: ScannedMessage) -> QueueMessage:
@@ -106,4 +97,4 @@ def _copy_for_resend(message: ScannedMessage) -> QueueMessage:
     if any(name in properties for name in _LIFETIME_PROPERTIES):
         with contextlib.suppress(TypeError):  # nested too deeply, so it will be dead-lettered again
             body = orjson.dumps({name: value for name, value in properties.items() if name not in _LIFETIME_PROPERTIES})
-    return replace(copy, body=body, headers={**copy.headers, ARRIVED_HEADER: to_unix_ms(utc_now())})
+    return replace(copy, body=body, headers={**copy.headers, **ARRIVED_HEADER.write(to_unix_ms(utc_now()))})

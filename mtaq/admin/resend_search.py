@@ -6,14 +6,15 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from mtaq.admin.dead_letters import NON_MAIL_TYPES, is_returned_result
+from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import archive_queues
 from mtaq.config import Settings
 from mtaq.deliver.delays.requeue import QueuedMail
+from mtaq.model.amqp_headers import DEAD_QUEUE_HEADER, OUTCOME_HEADER, is_returned_result
 from mtaq.model.codec import is_stored
 from mtaq.model.errors import UnconfirmedPublish
-from mtaq.model.queue_message import OUTCOME_HEADER, RESULT_TYPE, ScannedMessage
+from mtaq.model.queue_message import RESULT_TYPE, ScannedMessage
 from mtaq.telemetry.event_types import REPEATED
 
 #: How many messages of each result or archive queue are searched, oldest first.
@@ -63,7 +64,7 @@ class Copy:
         if self.id == mail.copy_id:
             return True
         has_recorded_id = "copy-id" in mail.properties or (
-            mail.identity.is_issued_by_mtaq and "queue" not in mail.headers
+            mail.identity.is_issued_by_mtaq and not DEAD_QUEUE_HEADER.is_in(mail.headers)
         )
         may_match = not mail.copy_id or (self.id == self.message_id and not has_recorded_id)
         return may_match and (self.message_id, self.recipient.lower()) == (mail.id, mail.recipient.lower())
@@ -122,10 +123,10 @@ class CopySearch:
             self.not_found_reason = f"the message is not among the first {MAX_SCANNED_MESSAGES:,} messages of {queue}"
 
     def _visit_dead_letter(self, message: ScannedMessage) -> None:
-        if message.type == RESULT_TYPE or is_returned_result(message):
+        if message.type == RESULT_TYPE or is_returned_result(message.headers):
             self._visit_result(message)
             return
-        can_requeue = message.type not in NON_MAIL_TYPES or "queue" in message.headers
+        can_requeue = message.type not in NON_MAIL_TYPES or DEAD_QUEUE_HEADER.is_in(message.headers)
         if can_requeue and (copy := self._find(QueuedMail(message), "failed")) is not None:
             copy.is_dead_letter = True
             copy.state = "failed" if copy.state == "pending" else copy.state
@@ -133,7 +134,7 @@ class CopySearch:
     def _visit_result(self, message: ScannedMessage) -> None:
         mail = QueuedMail(message)
         results = mail.properties.get("results")
-        if message.headers.get(OUTCOME_HEADER) == "deferred":
+        if OUTCOME_HEADER.read(message.headers) == "deferred":
             return
         last_result = results[-1] if isinstance(results, list) and results else None
         is_delivered = isinstance(last_result, dict) and last_result.get("result") == "accepted"
@@ -142,7 +143,9 @@ class CopySearch:
             return
         is_late_bounce = isinstance(last_result, dict) and last_result.get("feedback") == "bounce"
         # The history may lag behind, and it takes a success result that came back to the outbox for a failure.
-        if copy.id == mail.copy_id and (copy.state == "pending" or is_late_bounce or is_returned_result(message)):
+        if copy.id == mail.copy_id and (
+            copy.state == "pending" or is_late_bounce or is_returned_result(message.headers)
+        ):
             copy.state = state
         if _has_sent_content(mail.properties):
             self._keep(copy, mail)

@@ -10,11 +10,11 @@ from typing import Any
 
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.claimed import ClaimedMessage
-from mtaq.deliver.delays.parking import SEEN_HEADER
 from mtaq.deliver.delays.requeue import parse_properties
+from mtaq.model.amqp_headers import ARRIVED_HEADER, CANCELLED_HEADER, SEEN_HEADER, HeaderDict
 from mtaq.model.copies import CopyIdentity, identify
 from mtaq.model.identity import parse_id_time
-from mtaq.model.queue_message import ARRIVED_HEADER, CANCELLED_HEADER, DSN_TYPE, QueueDelivery, ScannedMessage
+from mtaq.model.queue_message import DSN_TYPE, QueueDelivery, ScannedMessage
 from mtaq.model.times import to_unix_ms
 from mtaq.state.cancellations import ANY_RECIPIENT, CANCELLATIONS, Cancellation, CancellationTable, Receipt, Target
 from mtaq.state.rule_set import LiveRules
@@ -27,7 +27,6 @@ from mtaq.telemetry.query import Query
 #: The ``description`` in the result of a cancelled message.
 CANCELLED_DESCRIPTION = "cancelled by the operator"
 
-_BOUNCE_SUFFIX = " bounce"
 _MAX_UNIX_MS = 2**44
 #: Search terms that can be checked against a queued message alone.
 _ENVELOPE_TERMS = frozenset({"to", "from", "tag", "user", "since", "until"})
@@ -55,7 +54,7 @@ class Candidate:
     @functools.cached_property
     def arrived_ms(self) -> int | None:
         """When it entered mtaq, in Unix milliseconds; ``None`` if nothing has seen it since another program sent it."""
-        if isinstance(header := self.headers.get(ARRIVED_HEADER), int) and 0 <= header < _MAX_UNIX_MS:
+        if (header := ARRIVED_HEADER.read(self.headers)) is not None and 0 <= header < _MAX_UNIX_MS:
             return header
         arrived_at = None
         if self._message.type != DSN_TYPE:  # its IDs may have the time of the message that it reports on
@@ -127,9 +126,9 @@ class Candidate:
         record = self.record
         anonymous_id = f"<{record['reverse_path'].lower()}> {record['tags'] or ''}"
         ids = [record["message_id"]] if self._properties.get("message-id") else [record["message_id"], anonymous_id]
-        seen_at = str(self._properties.get("seen") or self.headers.get(SEEN_HEADER) or "9999")
+        seen_at = str(self._properties.get("seen") or SEEN_HEADER.read_text(self.headers))
         for key in itertools.product(ids, (record["forward_path"].lower(), ANY_RECIPIENT)):
-            if key in table.legacy and ((seen_before := table.legacy[key][1]) is None or seen_at < seen_before):
+            if key in table.legacy and ((seen_before := table.legacy[key][1]) is None or "" < seen_at < seen_before):
                 return key
         return None
 
@@ -152,13 +151,13 @@ def excludes_by_subject(query: Query) -> bool:
 
 def format_mark(cancellation: Cancellation) -> str:
     """Return the value of ``CANCELLED_HEADER``."""
-    return cancellation.id + (_BOUNCE_SUFFIX if cancellation.bounce else "")
+    return str(CANCELLED_HEADER.write(cancellation.id, cancellation.bounce)[CANCELLED_HEADER.name])
 
 
 def find_cancellation(rules: LiveRules, candidate: Candidate) -> Cancellation | None:
     """Return the cancellation that applies to a message, if any."""
-    if isinstance(mark := candidate.headers.get(CANCELLED_HEADER), str):
-        return Cancellation(mark.removesuffix(_BOUNCE_SUFFIX), 0, mark.endswith(_BOUNCE_SUFFIX))
+    if (mark := CANCELLED_HEADER.read(candidate.headers)) is not None:
+        return Cancellation(mark.id, 0, mark.bounce)
     table: CancellationTable | None = rules.tables.get(CANCELLATIONS)
     if table is None:
         return None
@@ -174,7 +173,7 @@ def find_cancellation(rules: LiveRules, candidate: Candidate) -> Cancellation | 
 
 def check_cancelled(rules: LiveRules, claimed: ClaimedMessage) -> AttemptResult | None:
     """Return the final result of a message if it was cancelled, otherwise ``None``."""
-    if CANCELLATIONS not in rules.tables and CANCELLED_HEADER not in claimed.delivery.headers:
+    if CANCELLATIONS not in rules.tables and not CANCELLED_HEADER.is_in(claimed.delivery.headers):
         return None
     if (cancellation := find_cancellation(rules, Candidate(claimed.delivery, claimed))) is None:
         return None
@@ -202,9 +201,9 @@ def confirm_cancellation(rules: LiveRules, claimed: ClaimedMessage) -> None:
         table.used_legacy_keys.append(key)
 
 
-def build_arrival_headers(claimed: ClaimedMessage) -> dict[str, str | int | bool]:
+def build_arrival_headers(claimed: ClaimedMessage) -> HeaderDict:
     """Return the AMQP header that keeps the arrival time of a delayed message, unless its copy ID does."""
     delivery = claimed.delivery
-    if ARRIVED_HEADER not in delivery.headers and delivery.type != DSN_TYPE and claimed.identity.arrived_at:
+    if not ARRIVED_HEADER.is_in(delivery.headers) and delivery.type != DSN_TYPE and claimed.identity.arrived_at:
         return {}
-    return {ARRIVED_HEADER: Candidate(delivery, claimed).arrived_ms or 0}
+    return ARRIVED_HEADER.write(Candidate(delivery, claimed).arrived_ms or 0)

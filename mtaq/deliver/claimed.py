@@ -6,23 +6,23 @@ from __future__ import annotations
 import time
 import uuid
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 import orjson
 
+from mtaq.model.amqp_headers import IMPORT_HEADER, REDELIVERED_HEADER, describe_returned_result
 from mtaq.model.copies import RECEIVED_STEP, CopyIdentity, derive_copy_id, format_amqp_id, identify
 from mtaq.model.errors import BadMessage
+from mtaq.model.legacy_ids import legacy_result_recipient
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import load_outbox_json, parse_outbox_properties
 from mtaq.model.outcome import Outcome
-from mtaq.model.queue_message import IMPORT_HEADER, REDELIVERED_HEADER, QueueDelivery, is_outbox_subqueue
+from mtaq.model.queue_message import QueueDelivery, is_outbox_subqueue
 
 #: A result that was sent back to the outbox after this many rejections is going round in a loop.
 MAX_RETURNED_FAILURES: Final = 10
 #: The same for attempts of any kind. It is higher because a script may schedule its own retries.
 MAX_RETURNED_RESULTS: Final = 100
-#: Starts the reason of a result that is dead-lettered because it came back to the outbox.
-RETURNED_RESULT_REASON: Final = "this is the result of"
 
 
 @dataclass(slots=True)
@@ -53,7 +53,7 @@ class ClaimedMessage:
         """Whether ``DeliveryJournal.choose_key`` must be asked. A step without a digest is mail that 0.3 received."""
         if not is_first_delivery(self.delivery) or self.message.attempts:
             return True
-        return IMPORT_HEADER in self.delivery.headers or self.identity.step == RECEIVED_STEP
+        return IMPORT_HEADER.is_in(self.delivery.headers) or self.identity.step == RECEIVED_STEP
 
     @property
     def priority(self) -> int:
@@ -113,7 +113,7 @@ def format_next_amqp_id(identity: CopyIdentity, step_seed: bytes, checksum: str 
 
 def is_first_delivery(delivery: QueueDelivery) -> bool:
     """Return whether neither the broker nor the publisher marked this as a redelivery."""
-    return not (delivery.redelivered or delivery.headers.get(REDELIVERED_HEADER))
+    return not (delivery.redelivered or REDELIVERED_HEADER.read(delivery.headers))
 
 
 def validate_result_queues(message: OutboxMessage, outbox: str) -> None:
@@ -132,26 +132,19 @@ def _reject_result_loop(message: OutboxMessage, is_returned_result: bool) -> Non
     results = [result for result in message.properties["results"] if isinstance(result, dict)]
     for result in results:
         if result.get("result") == "accepted":
-            recipient = result.get("recipient") or _get_extracted_recipient(message) or message.recipient
+            recipient = result.get("recipient") or legacy_result_recipient(message.properties) or message.recipient
             if str(recipient).lower() == message.recipient.lower():
-                raise BadMessage(
-                    f"{RETURNED_RESULT_REASON} a successful delivery to the same recipient; to send it again, use "
-                    "`mtaq resend ID`, or have your script remove the `results` property"
+                detail = (
+                    "a successful delivery to the same recipient; to send it again, use `mtaq resend ID`, or have your "
+                    "script remove the `results` property"
                 )
-    if is_returned_result and sum([str(result.get("code"))[:1] == "5" for result in results]) >= MAX_RETURNED_FAILURES:
-        raise BadMessage(
-            f"{RETURNED_RESULT_REASON} a delivery that was rejected {MAX_RETURNED_FAILURES} times; check whether your "
-            "script forwards results to the outbox"
-        )
-    if is_returned_result and len(results) >= MAX_RETURNED_RESULTS:
-        raise BadMessage(
-            f"{RETURNED_RESULT_REASON} a delivery that was attempted {MAX_RETURNED_RESULTS} times or more; check "
-            "whether your script forwards results to the outbox"
-        )
-
-
-def _get_extracted_recipient(message: OutboxMessage) -> str:
-    """Return the recipient in ``extracted``, which is the only record of it in a result of mtaq 0.2."""
-    extracted: Any = message.properties.get("extracted")
-    address = extracted.get("recipient") if isinstance(extracted, dict) else None
-    return f"{address.get('local')}@{address.get('domain')}" if isinstance(address, dict) else ""
+                raise BadMessage(describe_returned_result(detail))
+    if not is_returned_result:
+        return
+    if sum([str(result.get("code"))[:1] == "5" for result in results]) >= MAX_RETURNED_FAILURES:
+        detail = f"a delivery that was rejected {MAX_RETURNED_FAILURES} times"
+    elif len(results) >= MAX_RETURNED_RESULTS:
+        detail = f"a delivery that was attempted {MAX_RETURNED_RESULTS} times or more"
+    else:
+        return
+    raise BadMessage(describe_returned_result(f"{detail}; check whether your script forwards results to the outbox"))

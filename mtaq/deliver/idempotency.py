@@ -20,20 +20,15 @@ from typing import TypeVar
 
 from mtaq.cluster.database import DatabaseUnavailable
 from mtaq.deliver.attempt_result import AttemptResult
-from mtaq.deliver.delays.parking import Headers, Postponed
+from mtaq.deliver.delays.parking import Postponed
 from mtaq.localdb.idempotency import IdempotencyKeys
+from mtaq.model.amqp_headers import EXACT_OWNER_HEADER, OWNER_HEADER, REDELIVERED_HEADER, HeaderDict, Headers
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.legacy_ids import legacy_journal_key
 from mtaq.model.message import OutboxMessage
-from mtaq.model.queue_message import REDELIVERED_HEADER, QueueDelivery
+from mtaq.model.queue_message import QueueDelivery
 
 T = TypeVar("T")
-
-#: AMQP header that preserves the owner ID of a parked message without ``message-id``.
-OWNER_HEADER = "idempotency-owner"
-#: Like ``OWNER_HEADER``, for a message that was parked during its first claim. No other ID can be its own, so it is
-#: not mistaken for a redelivery of an identical message.
-EXACT_OWNER_HEADER = "idempotency-exact-owner"
 
 #: During a database outage, messages are parked for half as long as it has lasted, within these bounds.
 MIN_OUTAGE_DELAY_S, MAX_OUTAGE_DELAY_S = 2.0, 60.0
@@ -64,7 +59,7 @@ class DuplicateFilter:
         our_id = _make_owner_id(delivery, message)
         claim = partial(self._keys.claim, _compute_claim_digest(message), our_id, ttl_s=ttl_s)
         is_exact = not message.message_id and not _may_have_other_id(delivery)
-        owner_id = await self._call_store(claim, {EXACT_OWNER_HEADER: our_id} if is_exact else {})
+        owner_id = await self._call_store(claim, EXACT_OWNER_HEADER.write(our_id if is_exact else None))
         return None if _is_own_claim(owner_id, our_id, delivery) else _make_duplicate_result(owner_id)
 
     async def release(self, delivery: QueueDelivery, message: OutboxMessage, has_claimed: bool) -> None:
@@ -113,19 +108,13 @@ class DuplicateFilter:
         return min(max(MIN_OUTAGE_DELAY_S, (now - self._outage_started_at) / 2), MAX_OUTAGE_DELAY_S)
 
 
-def owner_headers(delivery: QueueDelivery, message: OutboxMessage) -> dict[str, str | int | bool]:
+def owner_headers(delivery: QueueDelivery, message: OutboxMessage) -> HeaderDict:
     """Return the AMQP headers that preserve a parked message's claim on its idempotency key."""
     if message.idempotency_key is None or message.attempts or message.message_id:
         return {}
     owner_id = _make_owner_id(delivery, message)
-    if EXACT_OWNER_HEADER in delivery.headers:
-        return {OWNER_HEADER: owner_id, EXACT_OWNER_HEADER: owner_id}
-    return {OWNER_HEADER: owner_id}
-
-
-def copy_owner_headers(delivery: QueueDelivery) -> dict[str, str | int | bool]:
-    """Return the AMQP headers that preserve the idempotency claim when a message is republished unchanged."""
-    return {name: delivery.headers[name] for name in (OWNER_HEADER, EXACT_OWNER_HEADER) if name in delivery.headers}
+    is_exact = EXACT_OWNER_HEADER.is_in(delivery.headers)
+    return OWNER_HEADER.write(owner_id) | EXACT_OWNER_HEADER.write(owner_id if is_exact else None)
 
 
 def _compute_claim_digest(message: OutboxMessage) -> bytes:
@@ -141,8 +130,8 @@ def _compute_claim_digest(message: OutboxMessage) -> bytes:
 def _make_owner_id(delivery: QueueDelivery, message: OutboxMessage) -> str:
     if message.message_id:
         return f"{_ID_PREFIX}{message.message_id}"
-    saved_id = delivery.headers.get(EXACT_OWNER_HEADER) or delivery.headers.get(OWNER_HEADER)
-    if isinstance(saved_id, str) and saved_id.startswith(_KEY_PREFIX):
+    saved_id = EXACT_OWNER_HEADER.read_or(delivery.headers, OWNER_HEADER.read(delivery.headers))
+    if saved_id.startswith(_KEY_PREFIX):
         return saved_id
     return f"{_KEY_PREFIX}{legacy_journal_key(delivery).hex()}:{uuid.uuid4().hex}"
 
@@ -152,9 +141,9 @@ def _may_have_other_id(delivery: QueueDelivery) -> bool:
 
     If not, a message without an ID counts as a new message even if its JSON is identical to an earlier one.
     """
-    if EXACT_OWNER_HEADER in delivery.headers:
+    if EXACT_OWNER_HEADER.is_in(delivery.headers):
         return False
-    return delivery.redelivered or bool(delivery.headers.get(REDELIVERED_HEADER))
+    return delivery.redelivered or REDELIVERED_HEADER.read(delivery.headers)
 
 
 def _is_own_claim(owner_id: str, our_id: str, delivery: QueueDelivery) -> bool:

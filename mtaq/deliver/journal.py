@@ -13,11 +13,12 @@ from typing import Any, Literal, NamedTuple
 from mtaq.deliver.claimed import ClaimedMessage, is_first_delivery
 from mtaq.localdb.claims import Claims
 from mtaq.localdb.journal import Journal, JournalEntry
-from mtaq.model.copies import LEGACY_ID_PREFIX, RECEIVED_STEP
+from mtaq.model.amqp_headers import IMPORT_HEADER, REDELIVERED_HEADER
+from mtaq.model.copies import RECEIVED_STEP
 from mtaq.model.errors import ClaimConflict
-from mtaq.model.legacy_ids import legacy_journal_key
+from mtaq.model.legacy_ids import list_former_keys
 from mtaq.model.outcome import Outcome
-from mtaq.model.queue_message import IMPORT_HEADER, INBOX_TYPE, REDELIVERED_HEADER, BrokerState
+from mtaq.model.queue_message import INBOX_TYPE, BrokerState
 
 #: Why a message may already have been sent: a process died while sending it, or another instance consumed it.
 DuplicateRisk = Literal["interrupted", "elsewhere"]
@@ -68,15 +69,11 @@ class DeliveryJournal:
             BrokerUnavailable: The journal cannot be read.
         """
         delivery, key = claimed.delivery, claimed.identity.key
-        if (former_key := claimed.identity.former_key) and await self._peek(former_key) is not None:
-            key = former_key
-        may_be_legacy = delivery.redelivered or delivery.publish_id.startswith(LEGACY_ID_PREFIX)
-        if may_be_legacy and claimed.identity.is_issued_by_mtaq:
-            legacy_key = legacy_journal_key(delivery)
-            if await self._peek(legacy_key) is not None:
-                key = legacy_key
-        if IMPORT_HEADER in delivery.headers and delivery.publish_id and await self._peek(key) == "failed":
-            return hashlib.sha256(key + str(delivery.headers[IMPORT_HEADER]).encode()).digest()
+        for former_key in list_former_keys(delivery, claimed.identity):
+            if await self._peek(former_key) is not None:
+                key = former_key
+        if IMPORT_HEADER.is_in(delivery.headers) and delivery.publish_id and await self._peek(key) == "failed":
+            return hashlib.sha256(key + IMPORT_HEADER.read(delivery.headers).encode()).digest()
         return key
 
     async def _peek(self, key: bytes) -> str | None:
@@ -112,7 +109,7 @@ class Claim:
             # Claimed by another process, or by this one before a reconnect; the owner will journal the outcome.
             self._is_contested = True
             raise ClaimConflict
-        if claimed.delivery.headers.get(REDELIVERED_HEADER):
+        if REDELIVERED_HEADER.read(claimed.delivery.headers):
             self._claims.mark_possible_duplicate(claimed.key)  # the unmarked original may arrive after this copy
         claimed.copy_number = 0 if claimed.delivery.publish_id else 1
 

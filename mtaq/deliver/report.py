@@ -11,14 +11,14 @@ from typing import Final, Literal
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.category import failure_scope
 from mtaq.deliver.claimed import ClaimedMessage
-from mtaq.deliver.delays.parking import PARKING_REASONS, UNRECORDED_HEADER, UNTIL_HEADER, Postponed
+from mtaq.deliver.delays.parking import PARKING_REASONS, Postponed
 from mtaq.deliver.journal import DuplicateRisk
 from mtaq.mime.headers import unfold
 from mtaq.mime.words import decode_header_bytes, decode_words
+from mtaq.model.amqp_headers import REDELIVERED_HEADER, UNRECORDED_HEADER, UNTIL_HEADER
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import Outcome
-from mtaq.model.queue_message import REDELIVERED_HEADER
 from mtaq.model.times import parse_time, utc_now
 from mtaq.telemetry.batched_counter import BatchedCounter
 from mtaq.telemetry.event_types import (
@@ -267,10 +267,10 @@ def _extract_subject(message: OutboxMessage, header_section: bytes) -> object:
 def is_in_history(claimed_message: ClaimedMessage) -> bool:
     """Return whether the message was already saved in the message history when it was first consumed."""
     message, headers = claimed_message.message, claimed_message.delivery.headers
-    if UNRECORDED_HEADER in headers:
+    if UNRECORDED_HEADER.is_in(headers):
         return False
-    was_scheduled = message.due_at is not None and REDELIVERED_HEADER in headers
-    return message.attempts > 0 or UNTIL_HEADER in headers or was_scheduled
+    was_scheduled = message.due_at is not None and REDELIVERED_HEADER.is_in(headers)
+    return message.attempts > 0 or UNTIL_HEADER.is_in(headers) or was_scheduled
 
 
 def _build_history_detail(claimed_message: ClaimedMessage, transcript: Sequence[Chunk]) -> EventDetail:

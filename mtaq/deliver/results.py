@@ -30,31 +30,31 @@ from mtaq.deliver.cancellation import build_arrival_headers
 from mtaq.deliver.claimed import ClaimedMessage, ensure_id, format_next_amqp_id
 from mtaq.deliver.classify import id_seed
 from mtaq.deliver.contents import ContentLoader
-from mtaq.deliver.delays.parking import REASON_HEADER, Headers, copy_parking_headers, site_headers
-from mtaq.deliver.idempotency import copy_owner_headers
+from mtaq.deliver.delays.parking import site_headers
 from mtaq.deliver.names import DeliveryNames
 from mtaq.mime.extract import extracted
 from mtaq.mime.headers import body_start
+from mtaq.model.amqp_headers import (
+    DEAD_LETTER,
+    DEAD_REASON_HEADER,
+    DELAY,
+    IMPORT_HEADER,
+    OUTCOME_HEADER,
+    PARK,
+    PARKED_REASON_HEADER,
+    REDELIVERED_HEADER,
+    RESULT,
+    RETRY,
+    HeaderDict,
+    Headers,
+)
 from mtaq.model.copies import DEAD_STEP, CopyIdentity, compute_checksum, format_amqp_id, identify_body
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TooLarge, UnconfirmedPublish
 from mtaq.model.legacy_ids import legacy_follow_up_id
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import apply_outbox_changes, build_outbox_properties, encode_result
 from mtaq.model.outcome import Outcome
-from mtaq.model.queue_message import (
-    ARRIVED_HEADER,
-    CANCELLED_HEADER,
-    DSN_TYPE,
-    IMPORT_HEADER,
-    OUTBOX_TYPE,
-    OUTCOME_HEADER,
-    REDELIVERED_HEADER,
-    RESULT_TYPE,
-    SCRIPT_HEADER,
-    TRACE_HEADER,
-    QueueDelivery,
-    QueueMessage,
-)
+from mtaq.model.queue_message import DSN_TYPE, OUTBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage
 from mtaq.model.stored_key import parse_key
 from mtaq.model.times import parse_time
 from mtaq.telemetry.event_types import DELIVERY_HELD, OUTBOX_DEAD
@@ -71,8 +71,6 @@ MAX_REJECTIONS: Final = 10
 MAX_REASON_CHARS: Final = 500
 #: The AMQP limit, in bytes.
 MAX_CORRELATION_ID_BYTES: Final = 255
-
-_REPUBLISHED_HEADERS: Final = (SCRIPT_HEADER, IMPORT_HEADER, ARRIVED_HEADER, CANCELLED_HEADER)
 
 
 class ResultPublisher:
@@ -119,7 +117,8 @@ class ResultPublisher:
             unpublished_queues.append(await self._dead_letter_bounce(claimed_message, outcome))
         if queues := self._result_queues(claimed_message.message, outcome):
             body = _encode_result_body(claimed_message.message, outcome)
-            queue_message = _build_follow_up(claimed_message, body, RESULT_TYPE, {OUTCOME_HEADER: outcome["outcome"]})
+            headers = RESULT.keep_headers(claimed_message.delivery.headers) | OUTCOME_HEADER.write(outcome["outcome"])
+            queue_message = _build_follow_up(claimed_message, body, RESULT_TYPE, headers)
             build_short_body = partial(_encode_short_result_body, claimed_message.message, outcome)
             for queue in queues:
                 rejection = await self._publish(queue, queue_message)
@@ -146,11 +145,12 @@ class ResultPublisher:
 
     async def _publish_parked(self, claimed_message: ClaimedMessage, outcome: Outcome) -> None:
         """Publish a parked copy to its host queue, if it has one that accepts it, and otherwise with a delay."""
-        queue_message = _copy_for_republish(
-            claimed_message.delivery, _truncate_id(claimed_message.message.message_id), outcome.get("headers")
-        )
-        headers = {**queue_message.headers, **build_arrival_headers(claimed_message)}
-        queue_message = replace(queue_message, priority=claimed_message.priority, headers=headers)
+        delivery = claimed_message.delivery
+        headers = (PARK if "headers" in outcome else DELAY).keep_headers(delivery.headers)
+        headers.update(outcome.get("headers", {}))
+        headers.update(build_arrival_headers(claimed_message))
+        queue_message = _copy_for_republish(delivery, _truncate_id(claimed_message.message.message_id), headers)
+        queue_message = replace(queue_message, priority=claimed_message.priority)
         if not claimed_message.delivery.publish_id:
             queue_message = replace(queue_message, publish_id=_derive_amqp_id(claimed_message, outcome, b"parked"))
         if "queue" in outcome and await self._publish(outcome["queue"], queue_message) is None:
@@ -164,7 +164,7 @@ class ResultPublisher:
     async def delay_contested(self, delivery: QueueDelivery, delay_s: float) -> bool:
         """Delay a message claimed by another process and ack it; return false if the broker rejects the copy."""
         until = self._clock() + timedelta(seconds=delay_s)
-        headers: Headers = {REASON_HEADER: "other", **copy_parking_headers(delivery.headers)}
+        headers = PARKED_REASON_HEADER.write("other") | DELAY.keep_headers(delivery.headers)
         if await self._publish(self._names.outbox, _copy_for_republish(delivery, "", headers), until=until) is not None:
             return False
         delivery.ack()
@@ -183,7 +183,7 @@ class ResultPublisher:
 
     async def _dead_letter_original(self, delivery: QueueDelivery, identity: CopyIdentity, reason: str) -> None:
         # It needs a new step, because the journal may have an outcome for this one. Only duplicates may share it.
-        is_unique = identity.is_issued_by_mtaq and IMPORT_HEADER not in delivery.headers
+        is_unique = identity.is_issued_by_mtaq and not IMPORT_HEADER.is_in(delivery.headers)
         step_seed = hashlib.sha256(identity.key + b"dead").digest() if is_unique else uuid.uuid4().bytes
         queue_message = QueueMessage(
             body=delivery.body,
@@ -193,12 +193,7 @@ class ResultPublisher:
                 identity.id, identity.checksum, identity.parent_id, DEAD_STEP + step_seed[:7].hex()
             ),
             priority=delivery.priority,
-            headers={
-                **_get_trace_headers(delivery),
-                **copy_owner_headers(delivery),
-                **({ARRIVED_HEADER: delivery.headers[ARRIVED_HEADER]} if ARRIVED_HEADER in delivery.headers else {}),
-                "reason": reason[:MAX_REASON_CHARS],
-            },
+            headers=DEAD_LETTER.keep_headers(delivery.headers) | DEAD_REASON_HEADER.write(reason[:MAX_REASON_CHARS]),
         )
         await self._publish(self._names.dead, queue_message, max_rejections=math.inf)
 
@@ -214,7 +209,8 @@ class ResultPublisher:
         )
         properties = build_outbox_properties(message, changes)
         amqp_id = _derive_amqp_id(claimed_message, outcome, b"retry", compute_checksum(properties))
-        headers: Headers = {**site_headers(outcome.get("site", "")), **build_arrival_headers(claimed_message)}
+        headers = RETRY.keep_headers(claimed_message.delivery.headers)
+        headers |= site_headers(outcome.get("site", "")) | build_arrival_headers(claimed_message)
         queue_message = _build_follow_up(claimed_message, orjson.dumps(properties), OUTBOX_TYPE, headers, amqp_id)
         queue_message = replace(queue_message, priority=claimed_message.priority)
         due_at = parse_time(outcome["next"])
@@ -242,7 +238,7 @@ class ResultPublisher:
             type=DSN_TYPE,
             correlation_id=dsn.message_id,
             publish_id=_derive_dsn_amqp_id(claimed_message, outcome, dsn),
-            headers={**_get_trace_headers(claimed_message.delivery), REDELIVERED_HEADER: True},
+            headers=RESULT.keep_headers(claimed_message.delivery.headers) | REDELIVERED_HEADER.write(),
         )
         rejection = await self._publish(queue, queue_message)
         build_short_dsn = partial(build_dsn, message, outcome, with_content=False)
@@ -258,7 +254,8 @@ class ResultPublisher:
         for name in ("results", "seen", "nextattempt", "copy-id", "parent-copy-id"):
             properties.pop(name, None)
         amqp_id = _derive_amqp_id(claimed_message, outcome, b"dead", compute_checksum(properties))
-        queue_message = _build_follow_up(claimed_message, orjson.dumps(properties), DSN_TYPE, {}, amqp_id)
+        headers = RESULT.keep_headers(claimed_message.delivery.headers)
+        queue_message = _build_follow_up(claimed_message, orjson.dumps(properties), DSN_TYPE, headers, amqp_id)
         return await self._dead_letter_follow_up(
             claimed_message, queue_message, f"undeliverable bounce: {outcome['result']['description']}"
         )
@@ -302,7 +299,8 @@ class ResultPublisher:
             "forward_path": message.recipient,
         }
         self._log_dead_letter(log_fields, claimed_message.identity, len(queue_message.body), reason)
-        dead_letter = replace(queue_message, headers={**queue_message.headers, "reason": reason[:MAX_REASON_CHARS]})
+        headers = {**queue_message.headers, **DEAD_REASON_HEADER.write(reason[:MAX_REASON_CHARS])}
+        dead_letter = replace(queue_message, headers=headers)
         rejection = await self._publish(self._names.dead, dead_letter, max_rejections=MAX_REJECTIONS)
         return None if rejection is None else reason
 
@@ -391,10 +389,8 @@ def _without_content(message: OutboxMessage, key: str) -> OutboxMessage:
     return replace(message, content=message.content[: body_start(message.content)], key=parse_key(key))
 
 
-def _copy_for_republish(
-    delivery: QueueDelivery, correlation_id: str = "", headers: Headers | None = None
-) -> QueueMessage:
-    """Copy a consumed message for republishing, replacing its parking headers with *headers*.
+def _copy_for_republish(delivery: QueueDelivery, correlation_id: str, headers: HeaderDict) -> QueueMessage:
+    """Copy a consumed message for republishing, replacing its AMQP headers with *headers*.
 
     A lost confirm or a crash before the ack leaves two copies. They share a body and ``message_id``, and the
     redelivered header triggers a journal lookup, so only one is sent.
@@ -405,13 +401,7 @@ def _copy_for_republish(
         correlation_id=correlation_id or delivery.correlation_id,
         publish_id=delivery.publish_id or None,
         priority=delivery.priority,
-        headers={
-            **_get_trace_headers(delivery),
-            **{name: delivery.headers[name] for name in _REPUBLISHED_HEADERS if name in delivery.headers},
-            **copy_owner_headers(delivery),
-            **(copy_parking_headers(delivery.headers) if headers is None else headers),
-            REDELIVERED_HEADER: True,
-        },
+        headers=headers | REDELIVERED_HEADER.write(),
     )
 
 
@@ -424,14 +414,8 @@ def _build_follow_up(
         correlation_id=_truncate_id(claimed_message.message.message_id) or claimed_message.delivery.correlation_id,
         publish_id=publish_id,
         priority=claimed_message.delivery.priority,
-        headers={**_get_trace_headers(claimed_message.delivery), **headers},
+        headers=headers,
     )
-
-
-def _get_trace_headers(delivery: QueueDelivery) -> dict[str, str | int | bool]:
-    """Return the trace context header to pass on, if any. The broker's own headers are not propagated."""
-    traceparent = delivery.headers.get(TRACE_HEADER)
-    return {} if traceparent is None else {TRACE_HEADER: traceparent}
 
 
 def _encode_result_body(message: OutboxMessage, outcome: Outcome) -> bytes:

@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
-from mtaq.deliver.delays.parking import HELD_HEADERS, Postponed
+from mtaq.deliver.delays.parking import Postponed
 from mtaq.deliver.intake import parse_envelope
 from mtaq.model.address import Address
 from mtaq.model.errors import BadMessage
@@ -122,8 +122,8 @@ class DeliveryRules:
         if pause is None:
             return None
         wait_s = self._compute_pause_delay_s(pause, now)
-        site, headers = path.site or path.domain, None if pause.automatic else HELD_HEADERS
-        return Postponed(wait_s, "pause", site=site, source=path.source, route=path.route, headers=headers)
+        site = path.site or path.domain
+        return Postponed(wait_s, "pause", site=site, source=path.source, route=path.route, is_held=not pause.automatic)
 
     def _compute_pause_delay_s(self, pause: Pause, now: datetime) -> float:
         if pause.expires_at is None or pause.expires_at - now > timedelta(days=1):

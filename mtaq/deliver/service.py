@@ -25,17 +25,7 @@ from mtaq.deliver.classify import MAX_RETRY_S, build_outcome
 from mtaq.deliver.combine import count_copies
 from mtaq.deliver.connector import Connector
 from mtaq.deliver.contents import ContentLoader, needs_store
-from mtaq.deliver.delays.parking import (
-    GRACE_HEADER,
-    UNTIL_HEADER,
-    Headers,
-    ParkingState,
-    Postponed,
-    build_grace_headers,
-    build_parking_headers,
-    parse_parking_headers,
-)
-from mtaq.deliver.delays.requeue import REQUEUE_HEADER
+from mtaq.deliver.delays.parking import ParkingState, Postponed, build_parking_headers, parse_parking_headers
 from mtaq.deliver.delays.schedule import Schedule, schedule_message
 from mtaq.deliver.idempotency import DuplicateFilter, owner_headers
 from mtaq.deliver.journal import Claim, DeliveryJournal, EarlierAttempt
@@ -60,6 +50,7 @@ from mtaq.dns.resolver import Resolver
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.feedback.records import Feedback
 from mtaq.localdb.idempotency import IdempotencyKeys
+from mtaq.model.amqp_headers import GRACE_HEADER, REQUEUE_HEADER, UNTIL_HEADER, Headers
 from mtaq.model.dns import DnsLookup
 from mtaq.model.errors import BadMessage, ClaimConflict
 from mtaq.model.message import OutboxMessage
@@ -335,14 +326,15 @@ class DeliveryService:
         """Attempt the message if it is due. The result is ``None`` if the outcome is to park it instead."""
         claimed_message = claim.claimed
         message, headers = claimed_message.message, claimed_message.delivery.headers
-        parking_state = parse_parking_headers(headers) if UNTIL_HEADER in headers else None
+        parking_state = parse_parking_headers(headers) if UNTIL_HEADER.is_in(headers) else None
         schedule = schedule_message(
             message,
             now=self._clock(),
             max_delivertime=timedelta(0, self._options.max_delivertime),
             seen_at=None if parking_state is None else parking_state.seen_at,
+            was_held=parking_state is not None and parking_state.was_held,
             grace_until=None if parking_state is None else parking_state.grace_until,
-            flushed=bool(headers.get(REQUEUE_HEADER)),
+            flushed=REQUEUE_HEADER.read(headers),
         )
         if schedule.until is not None and check_cancelled(self._resources.rules, claimed_message) is None:
             self._logger.log_scheduled(claimed_message, schedule.until)
@@ -509,7 +501,7 @@ class DeliveryService:
         previous_parking_state: ParkingState | None,
     ) -> Outcome:
         """Decide to park a message, at most until it expires, or to pass it to the host that has its source IP."""
-        now, grace_headers = self._clock(), build_grace_headers(schedule.grace_until)
+        now, grace_headers = self._clock(), GRACE_HEADER.write(schedule.grace_until)
         if isinstance(postponement, Rerouted):
             queue = postponement.choose_queue(self._names.outbox, claimed_message.priority)
             self._logger.log_rerouted(claimed_message.message, postponement.source, queue)
@@ -522,7 +514,7 @@ class DeliveryService:
             headers |= grace_headers | owner_headers(claimed_message.delivery, claimed_message.message)
             return _build_parked_outcome(claimed_message, now, headers, queue)
         until = now + timedelta(seconds=min(postponement.wait_s, MAX_RETRY_S))
-        is_held = GRACE_HEADER in postponement.headers and claimed_message.message.expires_at is None
+        is_held = postponement.is_held and claimed_message.message.expires_at is None
         if not is_held and schedule.action != "expire":  # cancelled mail may have to wait after it has expired
             until = min(until, schedule.parking_deadline)
         self._logger.log_parked(claimed_message, postponement, until)

@@ -1,12 +1,14 @@
-"""The keys and IDs of mtaq 0.2, so that mail which it queued or journaled is recognized after an upgrade."""
+"""The keys, IDs and results of older releases, so that the mail which they queued or journaled is recognized."""
 
 from __future__ import annotations
 
 import uuid
 import zlib
+from collections.abc import Mapping
 from hashlib import sha256
+from typing import Any
 
-from mtaq.model.copies import LEGACY_ID_PREFIX, hash_queue_message
+from mtaq.model.copies import LEGACY_ID_PREFIX, CopyIdentity, hash_queue_message
 from mtaq.model.queue_message import QueueDelivery
 
 
@@ -14,6 +16,21 @@ def legacy_journal_key(delivery: QueueDelivery) -> bytes:
     """Return the key under which 0.2 journals a queue message."""
     amqp_id = delivery.publish_id
     return hash_queue_message(amqp_id, b"" if amqp_id.startswith(LEGACY_ID_PREFIX) else delivery.body)
+
+
+def list_former_keys(delivery: QueueDelivery, identity: CopyIdentity) -> list[bytes]:
+    """Return the other keys under which an older release may have journaled a message, the oldest release's last."""
+    keys = [identity.former_key] if identity.former_key else []
+    if identity.is_issued_by_mtaq and (delivery.redelivered or delivery.publish_id.startswith(LEGACY_ID_PREFIX)):
+        keys.append(legacy_journal_key(delivery))
+    return keys
+
+
+def legacy_result_recipient(properties: Mapping[str, Any]) -> str:
+    """Return the recipient in ``extracted``, which is the only record of it in a result of 0.2; empty if missing."""
+    extracted = properties.get("extracted")
+    address = extracted.get("recipient") if isinstance(extracted, dict) else None
+    return f"{address.get('local')}@{address.get('domain')}" if isinstance(address, dict) else ""
 
 
 def legacy_follow_up_id(amqp_id: str, seed: bytes) -> str:

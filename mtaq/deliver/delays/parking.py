@@ -6,12 +6,25 @@ along with the site and reason that requeue scans filter on.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal, get_args
 
-from mtaq.model.times import format_time, parse_time
+from mtaq.model.amqp_headers import (
+    BLOCKED_HEADER,
+    GRACE_HEADER,
+    PARK_COUNT_HEADER,
+    PARKED_REASON_HEADER,
+    RESERVATION_HEADER,
+    ROUTE_HEADER,
+    SEEN_HEADER,
+    SITE_HEADER,
+    SOURCE_HEADER,
+    UNTIL_HEADER,
+    VISITED_HEADER,
+    HeaderDict,
+    Headers,
+)
 
 #: ``throttle``: rate-limited. ``full``: a slow site's ready queue is full, or file descriptors ran out. ``pause``:
 #: paused by an operator or flood pattern. ``warm-up``: the daily cap is reached. ``storage``: the message store is
@@ -19,42 +32,10 @@ from mtaq.model.times import format_time, parse_time
 ParkingReason = Literal["throttle", "full", "pause", "warm-up", "storage", "database", "source-ip"]
 PARKING_REASONS: tuple[ParkingReason, ...] = get_args(ParkingReason)
 
-UNTIL_HEADER = "parked-until"
-REASON_HEADER = "parked-reason"
-SITE_HEADER = "parked-site"
-SOURCE_HEADER = "parked-source"
-ROUTE_HEADER = "parked-route"
-RESERVATION_HEADER = "parked-line"
-PARK_COUNT_HEADER = "parked-times"
-SEEN_HEADER = "parked-seen"
-GRACE_HEADER = "parked-grace"
-
-#: All parking headers; optional ones are omitted when empty.
-PARKING_HEADERS = (
-    UNTIL_HEADER,
-    REASON_HEADER,
-    SITE_HEADER,
-    SOURCE_HEADER,
-    ROUTE_HEADER,
-    RESERVATION_HEADER,
-    PARK_COUNT_HEADER,
-    SEEN_HEADER,
-    GRACE_HEADER,
-)
-#: For mail that an operator's pause holds. Its grace period starts when the pause ends.
-HELD_HEADERS = {GRACE_HEADER: "9999-01-01 00:00:00"}
-
-#: Set only on a message that is passed to another host; see ``mtaq.deliver.routing.reroute``.
-VISITED_HEADER = "rerouted-hosts"
-BLOCKED_HEADER = "rerouted-blocked"
-UNRECORDED_HEADER = "rerouted-unrecorded"
-
 #: The backoff reaches its maximum well before this count.
 _MAX_PARK_COUNT = 100
 #: A site name lists all its MX hosts, so it is truncated to keep AMQP headers small.
 _MAX_SITE_CHARS = 500
-
-Headers = Mapping[str, str | int | bool]
 
 
 class Postponed(Exception):
@@ -67,6 +48,7 @@ class Postponed(Exception):
         site: The destination site, if known.
         source: The source IP, if known.
         route: The name of the route on which the message is paused, if any.
+        is_held: Whether an operator's pause holds the message. Its grace period starts when the pause ends.
         headers: Further AMQP headers for the parked copy.
     """
 
@@ -79,6 +61,7 @@ class Postponed(Exception):
         site: str = "",
         source: str | None = None,
         route: str | None = None,
+        is_held: bool = False,
         headers: Headers | None = None,
     ) -> None:
         super().__init__(f"{reason}, {wait_s:.1f} s")
@@ -88,6 +71,7 @@ class Postponed(Exception):
         self.site = site
         self.source = source
         self.route = route
+        self.is_held = is_held
         self.headers = headers or {}
 
 
@@ -101,6 +85,7 @@ class ParkingState:
         reservation_key: See ``Postponed``.
         park_count: Consecutive times the message was parked because the site was slow.
         seen_at: When a delivery worker first consumed the message.
+        was_held: See ``Postponed.is_held``.
         grace_until: See ``Schedule``.
         visited_hosts: The cluster hosts that the message was rerouted to, or that tried to send it from their IPs,
             since it was last delayed.
@@ -112,6 +97,7 @@ class ParkingState:
     reservation_key: bytes
     park_count: int
     seen_at: datetime
+    was_held: bool = False
     grace_until: datetime | None = None
     visited_hosts: frozenset[int] = frozenset()
     was_blocked: bool = False
@@ -119,59 +105,47 @@ class ParkingState:
 
 def parse_parking_headers(headers: Headers) -> ParkingState | None:
     """Parse the parking headers; return ``None`` if the message was not parked."""
-    if UNTIL_HEADER not in headers:
+    if not UNTIL_HEADER.is_in(headers):
         return None
     try:
-        park_count = headers.get(PARK_COUNT_HEADER, 0)
         return ParkingState(
-            until=parse_time(str(headers[UNTIL_HEADER])),
-            source=str(headers[SOURCE_HEADER]) if SOURCE_HEADER in headers else None,
-            reservation_key=bytes.fromhex(str(headers.get(RESERVATION_HEADER, ""))),
-            park_count=min(max(park_count, 0), _MAX_PARK_COUNT) if isinstance(park_count, int) else 0,
-            seen_at=parse_time(str(headers[SEEN_HEADER])),
-            grace_until=parse_time(str(headers[GRACE_HEADER])) if GRACE_HEADER in headers else None,
-            visited_hosts=frozenset(map(int, filter(None, str(headers.get(VISITED_HEADER, "")).split(",")))),
-            was_blocked=bool(headers.get(BLOCKED_HEADER)),
+            until=UNTIL_HEADER.read(headers),
+            source=SOURCE_HEADER.read(headers) if SOURCE_HEADER.is_in(headers) else None,
+            reservation_key=bytes.fromhex(RESERVATION_HEADER.read(headers)),
+            park_count=min(max(PARK_COUNT_HEADER.read(headers) or 0, 0), _MAX_PARK_COUNT),
+            seen_at=SEEN_HEADER.read(headers),
+            was_held=GRACE_HEADER.is_held(headers),
+            grace_until=GRACE_HEADER.read_end(headers),
+            visited_hosts=frozenset(map(int, filter(None, VISITED_HEADER.read(headers).split(",")))),
+            was_blocked=BLOCKED_HEADER.read(headers),
         )
-    except (KeyError, ValueError):  # not written by mtaq
+    except ValueError:  # not written by mtaq
         return None
 
 
 def build_parking_headers(
     postponement: Postponed, until: datetime, seen_at: datetime, previous_state: ParkingState | None
-) -> dict[str, str | int | bool]:
+) -> HeaderDict:
     """Return the AMQP headers for a parked message.
 
     *until* is its scheduled return time, and *previous_state* is the state saved when it was last parked.
     """
-    headers: dict[str, str | int | bool] = {
+    headers = {
         **postponement.headers,
-        UNTIL_HEADER: format_time(until),
-        REASON_HEADER: postponement.reason,
-        SITE_HEADER: postponement.site[:_MAX_SITE_CHARS],
-        SEEN_HEADER: format_time(seen_at),
+        **UNTIL_HEADER.write(until),
+        **PARKED_REASON_HEADER.write(postponement.reason),
+        **SITE_HEADER.write(postponement.site[:_MAX_SITE_CHARS]),
+        **SEEN_HEADER.write(seen_at),
+        **SOURCE_HEADER.write(postponement.source),
+        **ROUTE_HEADER.write(postponement.route),
+        **RESERVATION_HEADER.write(postponement.reservation_key.hex() or None),
+        **GRACE_HEADER.write_held(postponement.is_held),
     }
-    if postponement.source is not None:
-        headers[SOURCE_HEADER] = postponement.source
-    if postponement.route is not None:
-        headers[ROUTE_HEADER] = postponement.route
-    if postponement.reservation_key:
-        headers[RESERVATION_HEADER] = postponement.reservation_key.hex()
     if postponement.reason == "full":
-        headers[PARK_COUNT_HEADER] = 1 + (previous_state.park_count if previous_state is not None else 0)
+        headers |= PARK_COUNT_HEADER.write(1 + (previous_state.park_count if previous_state is not None else 0))
     return headers
 
 
-def build_grace_headers(grace_until: datetime | None) -> dict[str, str | int | bool]:
-    """Return the header that keeps a message's grace period, if it has one, while it is parked again."""
-    return {} if grace_until is None else {GRACE_HEADER: format_time(grace_until)}
-
-
-def site_headers(site: str) -> dict[str, str | int | bool]:
+def site_headers(site: str) -> HeaderDict:
     """Return the header that lets requeue scans select a deferred message by site."""
-    return {SITE_HEADER: site[:_MAX_SITE_CHARS]} if site else {}
-
-
-def copy_parking_headers(headers: Headers) -> dict[str, str | int | bool]:
-    """Return the parking headers to preserve when a message is republished unchanged."""
-    return {name: headers[name] for name in PARKING_HEADERS if name in headers}
+    return SITE_HEADER.write(site[:_MAX_SITE_CHARS] or None)

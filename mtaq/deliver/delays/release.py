@@ -13,7 +13,6 @@ from typing import Any
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import HostFailure
 from mtaq.deliver.cancellation import Candidate, find_cancellation
-from mtaq.deliver.delays.parking import RESERVATION_HEADER, ROUTE_HEADER
 from mtaq.deliver.delays.requeue import QueuedMail, mark_for_requeue
 from mtaq.deliver.intake import parse_envelope
 from mtaq.deliver.routing.limits import possible_limits
@@ -21,6 +20,7 @@ from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.cluster_limiter import create_limiter
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.limiter import PathLimiter
+from mtaq.model.amqp_headers import RESERVATION_HEADER, ROUTE_HEADER
 from mtaq.model.errors import BadMessage
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.queue_message import QueueMessage, ScannedMessage
@@ -109,7 +109,7 @@ class ReleasePolicy:
             if cancellation is not None and (candidate.arrived_ms is not None or not cancellation.id):
                 return True  # delivery publishes its result
         if mail.cause == "throttle":
-            return str(mail.headers.get(RESERVATION_HEADER, "")) not in self._list_reservation_keys(mail)
+            return RESERVATION_HEADER.read(mail.headers) not in self._list_reservation_keys(mail)
         if mail.cause == "source-ip":
             return True  # any of its IPs may be back; if none is, it is parked again
         if mail.cause == "pause":
@@ -123,7 +123,7 @@ class ReleasePolicy:
     def _is_paused(self, mail: QueuedMail) -> bool:
         message = self._delivery_rules.apply_rewrites(decode_outbox(mail.raw.body), self._options)
         sender, recipient = parse_envelope(message, self._options)
-        route = str(mail.headers.get(ROUTE_HEADER, "")) or None
+        route = ROUTE_HEADER.read(mail.headers) or None
         path = DeliveryPath(domain=recipient.domain, site=mail.site or None, source=mail.source, route=route)
         return (
             self._delivery_rules.check_pause(path, "" if sender is None else sender.domain, message, self._clock())

@@ -14,22 +14,21 @@ from typing import Any, Literal
 
 import orjson
 
-from mtaq.deliver.delays.parking import PARKING_REASONS, REASON_HEADER, SITE_HEADER, SOURCE_HEADER, ParkingReason
-from mtaq.model.copies import AMQP_ID_PREFIX, CopyIdentity, identify
-from mtaq.model.queue_message import (
-    OUTBOX_TYPE,
+from mtaq.deliver.delays.parking import PARKING_REASONS, ParkingReason
+from mtaq.model.amqp_headers import (
+    PARKED_REASON_HEADER,
     REDELIVERED_HEADER,
-    RESULT_TYPE,
-    QueueMessage,
-    ScannedMessage,
-    copy_for_republish,
+    REQUEUE_HEADER,
+    SCAN,
+    SITE_HEADER,
+    SOURCE_HEADER,
 )
+from mtaq.model.copies import AMQP_ID_PREFIX, CopyIdentity, identify
+from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueMessage, ScannedMessage, copy_for_republish
 from mtaq.smtp.grammar import parse_mailbox
 
-#: AMQP header that requests an immediate attempt regardless of ``nextattempt``.
-REQUEUE_HEADER = "forward"
 #: Headers added to unselected messages that a scan has to republish.
-REPUBLISH_HEADERS = {REDELIVERED_HEADER: True}
+REPUBLISH_HEADERS = {REDELIVERED_HEADER.name: True}
 
 DelayReason = Literal[ParkingReason, "retry", "scheduled", "other"]
 DELAY_REASONS: tuple[DelayReason, ...] = (*PARKING_REASONS, "retry", "scheduled", "other")
@@ -63,7 +62,7 @@ class QueuedMail:
     @functools.cached_property
     def cause(self) -> DelayReason:
         """Why the message is waiting."""
-        reason = self.headers.get(REASON_HEADER)
+        reason = PARKED_REASON_HEADER.read(self.headers)
         for candidate in PARKING_REASONS:
             if reason == candidate:
                 return candidate
@@ -72,17 +71,17 @@ class QueuedMail:
         if "nextattempt" in self.properties or "delayed" in self.properties:
             return "scheduled"
         # Workers give a reason for their own delays, so this one was set by the publisher.
-        return "scheduled" if reason is None and self.raw.delay_s > 0 else "other"
+        return "scheduled" if not PARKED_REASON_HEADER.is_in(self.headers) and self.raw.delay_s > 0 else "other"
 
     @property
     def site(self) -> str:
         """The destination site (its MX hostnames); empty if the message was never routed."""
-        return str(self.headers.get(SITE_HEADER, ""))
+        return SITE_HEADER.read(self.headers)
 
     @property
     def source(self) -> str | None:
         """The source IP, if one had been chosen."""
-        return str(self.headers[SOURCE_HEADER]) if SOURCE_HEADER in self.headers else None
+        return SOURCE_HEADER.read(self.headers) if SOURCE_HEADER.is_in(self.headers) else None
 
     @property
     def recipient(self) -> str:
@@ -151,9 +150,8 @@ class RequeueFilter:
 
 def mark_for_requeue(scanned_message: ScannedMessage) -> QueueMessage:
     """Return a copy of the message, marked for immediate delivery."""
-    return copy_for_republish(
-        scanned_message, {**scanned_message.headers, REDELIVERED_HEADER: True, REQUEUE_HEADER: True}, type=OUTBOX_TYPE
-    )
+    headers = SCAN.keep_headers(scanned_message.headers) | REDELIVERED_HEADER.write() | REQUEUE_HEADER.write()
+    return copy_for_republish(scanned_message, headers, type=OUTBOX_TYPE)
 
 
 def matches_site(name: str, site: str) -> bool:

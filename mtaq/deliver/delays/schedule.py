@@ -48,6 +48,7 @@ def schedule_message(
     now: datetime,
     max_delivertime: timedelta,
     seen_at: datetime | None = None,
+    was_held: bool = False,
     grace_until: datetime | None = None,
     flushed: bool = False,
 ) -> Schedule:
@@ -55,12 +56,15 @@ def schedule_message(
 
     Args:
         seen_at: When a delivery worker first saw the message. Used if the JSON lacks this time.
+        was_held: Whether an operator's pause held it when it was parked, so that its grace period starts now.
         grace_until: The end of the grace period that it was parked with. Its own ``maxdelivertime`` overrides this.
         flushed: Whether the operator requested an immediate attempt.
     """
     first_seen_at = message.seen_at or seen_at
     seen_at = first_seen_at or now
     expires_at = message.expires_at or min(seen_at, _MAX_SEEN_AT) + max_delivertime
+    if was_held and message.expires_at is None:
+        return Schedule("attempt", seen_at, expires_at, None, now + max_delivertime)
     if grace_until is not None and now < grace_until and message.expires_at is None:
         return Schedule("attempt", seen_at, expires_at, None, min(grace_until, now + max_delivertime))
     due_at = None if flushed else message.due_at

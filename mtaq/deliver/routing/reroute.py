@@ -15,23 +15,20 @@ from datetime import datetime
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.category import is_ip_blocked
 from mtaq.deliver.connector import is_source_unusable
-from mtaq.deliver.delays.parking import (
+from mtaq.deliver.delays.parking import ParkingState, Postponed, parse_parking_headers
+from mtaq.deliver.routing.hosts import ClusterHosts
+from mtaq.model.amqp_headers import (
     BLOCKED_HEADER,
+    REROUTE,
     SEEN_HEADER,
     SOURCE_HEADER,
     UNRECORDED_HEADER,
     UNTIL_HEADER,
     VISITED_HEADER,
+    HeaderDict,
     Headers,
-    ParkingState,
-    Postponed,
-    copy_parking_headers,
-    parse_parking_headers,
 )
-from mtaq.deliver.delays.requeue import REQUEUE_HEADER
-from mtaq.deliver.routing.hosts import ClusterHosts
 from mtaq.model.queue_message import URGENT_PRIORITY, host_queue, urgent_queue
-from mtaq.model.times import format_time
 
 #: Mail without an owner waits for a quarter of its age, within these bounds. A returning owner releases it earlier.
 MIN_WAIT_S, MAX_WAIT_S = 15.0, 600.0
@@ -57,25 +54,23 @@ class Rerouted(Postponed):
         queue = host_queue(outbox, self.host)
         return urgent_queue(queue) if priority >= URGENT_PRIORITY else queue
 
-    def build_headers(
-        self, headers: Headers, *, now: datetime, seen_at: datetime, is_recorded: bool
-    ) -> dict[str, str | int | bool]:
+    def build_headers(self, headers: Headers, *, now: datetime, seen_at: datetime, is_recorded: bool) -> HeaderDict:
         """Return the AMQP headers for the rerouted copy of a message, given its original headers.
 
         Args:
             seen_at: When delivery first saw the message, which decides its expiry and which cancellations apply.
             is_recorded: Whether the history already has the message.
         """
-        rerouted_headers = copy_parking_headers(headers)
+        rerouted_headers = REROUTE.keep_headers(headers)
         if parse_parking_headers(headers) is None:
-            rerouted_headers |= {UNTIL_HEADER: format_time(now), SEEN_HEADER: format_time(seen_at)}
-        rerouted_headers |= {SOURCE_HEADER: self.source or "", VISITED_HEADER: ",".join(map(str, sorted(self.visited)))}
-        flags = {
-            REQUEUE_HEADER: bool(headers.get(REQUEUE_HEADER)),
-            BLOCKED_HEADER: self.was_blocked,
-            UNRECORDED_HEADER: not is_recorded,
+            rerouted_headers |= UNTIL_HEADER.write(now) | SEEN_HEADER.write(seen_at)
+        return {
+            **rerouted_headers,
+            **SOURCE_HEADER.write(self.source or ""),
+            **VISITED_HEADER.write(",".join(map(str, sorted(self.visited)))),
+            **BLOCKED_HEADER.write(self.was_blocked),
+            **UNRECORDED_HEADER.write(not is_recorded),
         }
-        return rerouted_headers | {name: True for name, is_set in flags.items() if is_set}
 
 
 class SourceSearch:

@@ -18,12 +18,12 @@ from mtaq.cluster import journal_copy, journal_gaps, lease
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.journal_table import JournalTable
 from mtaq.deliver import other_instances, shared_journal
-from mtaq.deliver.idempotency import OWNER_HEADER
 from mtaq.deliver.other_instances import PeerInstances
 from mtaq.deliver.shared_journal import SharedJournal
 from mtaq.localdb.claims import Claims
 from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.localdb.journal import Journal
+from mtaq.model.amqp_headers import OWNER_HEADER
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import BrokerState
 from mtaq.telemetry.events import EventLog
@@ -385,14 +385,14 @@ async def test_message_without_id_is_logged_as_possible_duplicate_if_its_redeliv
 async def test_redelivery_keeps_its_idempotency_key_while_waiting_for_host_that_is_sending_it(cluster):
     owner, other = await cluster.add("a"), await cluster.add("b")
     other.harness.service._resources.sleep = lambda seconds: asyncio.sleep(0)
-    headers = {**FLAGGED, OWNER_HEADER: "key:00:11"}
+    headers = {**FLAGGED, OWNER_HEADER.name: "key:00:11"}
     cluster.mx.gate.clear()
     owner.consume("bob", headers=headers)
     await cluster.until_count(1, "mtaq_journal WHERE state = 's'")
     await other.deliver("bob", headers=headers, redelivered=True)
     cluster.mx.gate.set()
     [delayed] = other.harness.queues.stored["outbox"]
-    assert delayed.queue_message.headers[OWNER_HEADER] == "key:00:11"
+    assert delayed.queue_message.headers[OWNER_HEADER.name] == "key:00:11"
 
 
 # Outages.

@@ -11,9 +11,9 @@ from mtaq.deliver.delays.parking import (
     ParkingState,
     Postponed,
     build_parking_headers,
-    copy_parking_headers,
     parse_parking_headers,
 )
+from mtaq.model.amqp_headers import DELAY
 
 pytestmark = pytest.mark.compiled
 
@@ -72,4 +72,4 @@ def test_malformed_parking_headers_are_ignored(headers):
 
 def test_copying_headers_of_postponed_mail_omits_broker_headers():
     headers = build_parking_headers(Postponed(1, "pause"), LATER, NOW, None)
-    assert copy_parking_headers({**headers, "x-death": "1"}) == headers
+    assert DELAY.keep_headers({**headers, "x-death": "1"}) == headers

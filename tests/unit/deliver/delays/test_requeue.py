@@ -10,14 +10,13 @@ import pytest
 
 from mtaq.deliver.delays.requeue import (
     DEFAULT_DELAY_REASONS,
-    REQUEUE_HEADER,
     DelayReason,
     QueuedMail,
     RequeueFilter,
     mark_for_requeue,
     matches_site,
 )
-from mtaq.model.queue_message import REDELIVERED_HEADER
+from mtaq.model.amqp_headers import REDELIVERED_HEADER, REQUEUE_HEADER
 
 pytestmark = pytest.mark.compiled
 
@@ -74,7 +73,7 @@ def test_requeued_message_is_unchanged_except_for_requeue_and_redelivered_header
     waits = parked("pause")
     queue_message = mark_for_requeue(waits)
     assert (queue_message.body, queue_message.publish_id, queue_message.priority) == (waits.body, "amqp-id", 2)
-    assert queue_message.headers == {**waits.headers, REDELIVERED_HEADER: True, REQUEUE_HEADER: True}
+    assert queue_message.headers == {**waits.headers, REDELIVERED_HEADER.name: True, REQUEUE_HEADER.name: True}
 
 
 @pytest.mark.parametrize(

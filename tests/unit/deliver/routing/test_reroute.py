@@ -9,10 +9,8 @@ from typing import Any
 
 import pytest
 
-from mtaq.deliver.delays.parking import REASON_HEADER, SEEN_HEADER
-from mtaq.deliver.delays.requeue import REQUEUE_HEADER
-from mtaq.deliver.idempotency import OWNER_HEADER
-from mtaq.model.queue_message import REDELIVERED_HEADER, QueueMessage
+from mtaq.model.amqp_headers import OWNER_HEADER, PARKED_REASON_HEADER, REDELIVERED_HEADER, REQUEUE_HEADER, SEEN_HEADER
+from mtaq.model.queue_message import QueueMessage
 from tests.support.delivery import DeliveryHarness, Stored, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 
@@ -100,7 +98,7 @@ def mapped(ip: str) -> dict[str, Any]:
 async def test_rerouted_copy_is_confirmed_before_ack_and_keeps_identity_and_state() -> None:
     waiting = {
         "parked-until": "2026-01-02T03:04:00Z", "parked-reason": "throttle", "parked-line": "abcd", "parked-source": B,
-        SEEN_HEADER: "2026-01-01T00:00:00Z", REQUEUE_HEADER: True, OWNER_HEADER: "key:00:11",
+        SEEN_HEADER.name: "2026-01-01T00:00:00Z", REQUEUE_HEADER.name: True, OWNER_HEADER.name: "key:00:11",
     }  # fmt: skip
     message = outbox_json(ips=[B], idempotency_key="once")
     del message["message-id"]
@@ -111,7 +109,7 @@ async def test_rerouted_copy_is_confirmed_before_ack_and_keeps_identity_and_stat
     assert harness.history == ["publish outbox.host.2.urgent", "ack"]
     copy = harness.queues.stored["outbox.host.2.urgent"][0].queue_message
     assert (copy.body, copy.publish_id, copy.priority) == (consumed.body, "original", 7)
-    assert copy.headers.items() >= (waiting | {REDELIVERED_HEADER: True}).items()
+    assert copy.headers.items() >= (waiting | {REDELIVERED_HEADER.name: True}).items()
 
 
 @pytest.mark.parametrize("publish_id", ["original", ""])
@@ -152,7 +150,7 @@ async def test_mail_does_not_loop_between_hosts_that_disagree_on_who_has_its_sou
     mx = FakeMx()
     async with hosts(mx, View(1, {B: {2}}), View(2, {B: {1}})) as harnesses:
         assert await follow(harnesses, mapped(B)) == [1, 2, 1]
-    assert (parked(harnesses[0]).queue_message.headers[REASON_HEADER], mx.mail) == ("source-ip", [])
+    assert (parked(harnesses[0]).queue_message.headers[PARKED_REASON_HEADER.name], mx.mail) == ("source-ip", [])
 
 
 @pytest.mark.parametrize("owners", [set(), {1}], ids=["owner down", "just removed from this host"])
@@ -161,7 +159,7 @@ async def test_mail_is_parked_while_known_source_ip_is_unavailable(message: dict
     mx, view = FakeMx(), View(1, {UNBINDABLE: owners})
     async with hosts(mx, view) as [harness]:
         await harness.deliver(message)
-    assert (parked(harness).queue_message.headers[REASON_HEADER], mx.mail) == ("source-ip", [])
+    assert (parked(harness).queue_message.headers[PARKED_REASON_HEADER.name], mx.mail) == ("source-ip", [])
     assert view.awaited == {UNBINDABLE}
 
 
