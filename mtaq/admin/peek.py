@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from mtaq.config.storage import StorageOptions
 from mtaq.deliver.delays.requeue import DelayReason, QueuedMail
 from mtaq.mime.markup import text_of_html
+from mtaq.model.amqp_headers import DEAD_REASON_HEADER
 from mtaq.model.codec import CONTENT_PROPERTIES, HEADER_PROPERTIES, get_inline_content, is_stored
 from mtaq.model.errors import BadMessage, ContentLost, StoreUnavailable
 from mtaq.model.masking import mask_invalid_json
@@ -112,7 +113,7 @@ def _collect_facts(mail: QueuedMail, author: str) -> Iterator[tuple[str, object]
     rejection_details = properties.get("refused")
     yield (
         "why here",
-        scanned_message.headers.get("reason")
+        DEAD_REASON_HEADER.read_or(scanned_message.headers, "")
         or (rejection_details.get("reason") if isinstance(rejection_details, dict) else None),
     )
     if is_stored(properties):

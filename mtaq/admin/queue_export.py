@@ -21,11 +21,12 @@ from typing import Any, NamedTuple
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.broker.port import Broker
 from mtaq.deliver.delays.requeue import parse_properties
+from mtaq.model.amqp_headers import ARRIVED_HEADER, IMPORT, IMPORT_HEADER
 from mtaq.model.codec import CONTENT_PROPERTIES, is_stored
-from mtaq.model.copies import AMQP_ID_PREFIX, LEGACY_ID_PREFIX
+from mtaq.model.copies import is_mtaq_amqp_id
 from mtaq.model.errors import BadMessage, ContentLost, UnconfirmedPublish
 from mtaq.model.identity import parse_id_time
-from mtaq.model.queue_message import ARRIVED_HEADER, CANCELLED_HEADER, IMPORT_HEADER, QueueMessage, ScannedMessage
+from mtaq.model.queue_message import QueueMessage, ScannedMessage
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.model.times import format_time, parse_time, to_unix_ms, utc_now
 from mtaq.store.content import MessageStore
@@ -201,17 +202,18 @@ async def publish_exported(broker: Broker, queue: str, messages: Sequence[Export
     Mail that mtaq has identified is marked as imported, so that it gets another attempt if it has since failed.
     All mail gets a new arrival time, so earlier cancellations don't apply to it.
     """
-    now, import_header = utc_now(), {IMPORT_HEADER: secrets.token_hex(8)}
+    now, import_header = utc_now(), IMPORT_HEADER.write(secrets.token_hex(8))
 
     async def publish(message: ExportedMessage) -> None:
         delay_s = 0.0 if message.due is None else max(0.0, (message.due - now).total_seconds())
         queue_message = message.queue_message
-        headers = {name: value for name, value in queue_message.headers.items() if name != CANCELLED_HEADER}
-        if (queue_message.publish_id or "").startswith((AMQP_ID_PREFIX, LEGACY_ID_PREFIX)):
+        headers = IMPORT.keep_headers(queue_message.headers)
+        if is_mtaq_amqp_id(queue_message.publish_id or ""):
             headers |= import_header
         id_time = parse_id_time(str(parse_properties(queue_message.body).get("message-id")))
-        if IMPORT_HEADER in headers or ARRIVED_HEADER in headers or id_time is not None:  # it has an older arrival time
-            headers[ARRIVED_HEADER] = to_unix_ms(now)
+        has_older_arrival = IMPORT_HEADER.is_in(headers) or ARRIVED_HEADER.is_in(headers) or id_time is not None
+        if has_older_arrival:
+            headers |= ARRIVED_HEADER.write(to_unix_ms(now))
         queue_message = replace(queue_message, headers=headers)
         try:
             await broker.publish(queue, queue_message, timeout_s=_PUBLISH_TIMEOUT_S, delay_s=delay_s)

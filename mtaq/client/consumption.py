@@ -16,7 +16,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Self
 
 import orjson
@@ -24,16 +24,20 @@ import orjson
 from mtaq.broker import Broker
 from mtaq.client.forwarding import ForwardWindow, Publication
 from mtaq.client.isolation import Isolation, release_on_sigterm
-from mtaq.client.message import (
-    DUE_HEADER,
-    RETRY_HEADERS,
-    TRIES_HEADER,
-    FailureHandler,
-    Message,
-)
+from mtaq.client.message import FailureHandler, Message
 from mtaq.client.prefetch import DEFAULT_PREFETCH, PrefetchBuffer
 from mtaq.client.renamed import renamed_arguments
 from mtaq.client.unacked import TrackedDelivery, UnackedMessages
+from mtaq.model.amqp_headers import (
+    DEAD_QUEUE_HEADER,
+    DEAD_REASON_HEADER,
+    DUE_HEADER,
+    REDELIVERED_HEADER,
+    SCRIPT_ERROR,
+    SCRIPT_WAIT,
+    TRIES_HEADER,
+    Headers,
+)
 from mtaq.model.errors import (
     AccessRefused,
     BrokerError,
@@ -42,7 +46,7 @@ from mtaq.model.errors import (
     TooLarge,
     TopologyMismatch,
 )
-from mtaq.model.queue_message import OUTBOX_TYPE, REDELIVERED_HEADER, QueueDelivery, QueueMessage, QueueSpec
+from mtaq.model.queue_message import OUTBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from mtaq.store.content import MessageStore
 
 #: Delay after a broker outage, and between checks for a missing queue.
@@ -198,13 +202,13 @@ class Consumption:
         was_held = self._held_deliveries.pop(id(delivery), None) is not None
         if delivery.is_stale:  # its connection was lost, so the broker will redeliver it
             return True
-        due_header = delivery.headers.get(DUE_HEADER)
-        remaining_s = due_header / 1000 - time.time() if isinstance(due_header, int) else 0.0
+        due_ms = DUE_HEADER.read(delivery.headers)
+        remaining_s = 0.0 if due_ms is None else due_ms / 1000 - time.time()
         if remaining_s <= 0:
             return False
         if was_held:
             message = Message(delivery, {}, self.handle_failure)
-            headers = {name: value for name, value in delivery.headers.items() if name in RETRY_HEADERS}
+            headers = SCRIPT_WAIT.keep_headers(delivery.headers)
             await self._settle(message, self._publish(self._queue, _copy_original(message, headers)))
         else:
             self._held_deliveries[id(delivery)] = delivery
@@ -360,9 +364,10 @@ class Consumption:
         await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _publish_retry(self, message: Message, failure_count: int) -> None:
-        headers: dict[str, str | int | bool] = {TRIES_HEADER: failure_count, REDELIVERED_HEADER: True}
+        headers = SCRIPT_ERROR.keep_headers(message.consumed.headers)
+        headers |= TRIES_HEADER.write(failure_count) | REDELIVERED_HEADER.write()
         if delay_s := self._retry_delay_s(failure_count):
-            headers[DUE_HEADER] = int((time.time() + delay_s) * 1000)
+            headers |= DUE_HEADER.write(int((time.time() + delay_s) * 1000))
         await self._publish(self._queue, _copy_original(message, headers))
 
     def _retry_delay_s(self, failure_count: int) -> float:
@@ -370,7 +375,8 @@ class Consumption:
         return delays_s[min(failure_count, len(delays_s)) - 1] if delays_s else 0.0
 
     async def _publish_dead_letter(self, message: Message, reason: str) -> None:
-        headers = {"reason": reason[:1000], "queue": self._queue}
+        headers = SCRIPT_ERROR.keep_headers(message.consumed.headers)
+        headers |= DEAD_REASON_HEADER.write(reason[:1000]) | DEAD_QUEUE_HEADER.write(self._queue)
         await self._publish(self._dead_letter_queue, _copy_original(message, headers))
 
     # Former names.
@@ -379,7 +385,7 @@ class Consumption:
     failed = handle_failure
 
 
-def _copy_original(message: Message, headers: Mapping[str, str | int | bool]) -> QueueMessage:
+def _copy_original(message: Message, headers: Headers) -> QueueMessage:
     """Copy the message as it was received, with the same identity and without the script's changes."""
     delivery = message.consumed
     return QueueMessage(
@@ -388,5 +394,5 @@ def _copy_original(message: Message, headers: Mapping[str, str | int | bool]) ->
         correlation_id=delivery.correlation_id,
         publish_id=message.amqp_id,
         priority=delivery.priority,
-        headers={**message.trace_headers, **headers},
+        headers=headers,
     )

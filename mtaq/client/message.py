@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Self
 from mtaq.client.encoding import correlation_id, encode_json, resolve_priority, to_seconds
 from mtaq.client.forwarding import Publication
 from mtaq.mime.policy import SMTP_POLICY
+from mtaq.model.amqp_headers import FORWARD, ORIGIN_HEADER, REDELIVERED_HEADER, SCRIPT_HEADER, TRIES_HEADER
 from mtaq.model.codec import (
     CONTENT_PROPERTIES,
     STORED_PROPERTIES,
@@ -28,7 +29,6 @@ from mtaq.model.codec import (
 )
 from mtaq.model.copies import (
     COPIED_STEP,
-    LEGACY_ID_PREFIX,
     compute_checksum,
     compute_digest,
     derive_copy_id,
@@ -36,19 +36,8 @@ from mtaq.model.copies import (
     identify,
 )
 from mtaq.model.errors import BadMessage
-from mtaq.model.legacy_ids import legacy_script_copy_id
-from mtaq.model.queue_message import (
-    ARRIVED_HEADER,
-    IMPORT_HEADER,
-    INBOX_TYPE,
-    OUTBOX_TYPE,
-    REDELIVERED_HEADER,
-    RESULT_TYPE,
-    SCRIPT_HEADER,
-    TRACE_HEADER,
-    QueueDelivery,
-    QueueMessage,
-)
+from mtaq.model.legacy_ids import legacy_script_copy_id, needs_legacy_copy_ids
+from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.store.content import MessageStore
 
@@ -56,14 +45,6 @@ if TYPE_CHECKING:
     from mtaq.mime.body import Body
     from mtaq.mime.describe import Attachment
 
-#: Headers set on a message that is republished after a failure.
-TRIES_HEADER = "tries"  #: how many times its consumer has failed
-ORIGIN_HEADER = "origin"  #: AMQP message_id of the first copy; mtaq 0.2 gave each try a new one
-DUE_HEADER = "due"  #: retry time, in Unix milliseconds
-RETRY_HEADERS = frozenset((TRIES_HEADER, ORIGIN_HEADER, REDELIVERED_HEADER, DUE_HEADER))
-
-#: Without the last two, cancelling an exported message would also cancel the copies made after its import.
-_PROPAGATED_HEADERS = (TRACE_HEADER, ARRIVED_HEADER, IMPORT_HEADER)
 _UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 
 #: Called with the exception raised in a message's block; returns whether to suppress it.
@@ -247,31 +228,27 @@ class Message(MutableMapping[str, Any]):
     def redelivered(self) -> bool:
         """Whether a consumer may already have processed this message or an earlier copy."""
         headers = self.consumed.headers
-        return (
-            self.consumed.redelivered or self.was_processed or headers.get(REDELIVERED_HEADER) is True or self.tries > 0
-        )
+        return self.consumed.redelivered or self.was_processed or REDELIVERED_HEADER.is_true(headers) or self.tries > 0
 
     @property
     def tries(self) -> int:
         """The number of times a consumer has failed on this message."""
-        tries = self.consumed.headers.get(TRIES_HEADER, 0)
-        return tries if isinstance(tries, int) else 0
+        return TRIES_HEADER.read(self.consumed.headers) or 0
 
     @property
     def origin(self) -> str:
         """The AMQP ``message_id`` that the message was first published with; empty if the publisher set none."""
-        return str(self.consumed.headers.get(ORIGIN_HEADER) or self.consumed.publish_id)
+        return ORIGIN_HEADER.read_or(self.consumed.headers, self.consumed.publish_id)
 
     @property
     def trace_headers(self) -> dict[str, str | int | bool]:
         """The headers to propagate on publish, which say where the mail came from. Excludes broker headers."""
-        headers = self.consumed.headers
-        return {name: headers[name] for name in _PROPAGATED_HEADERS if name in headers}
+        return FORWARD.keep_headers(self.consumed.headers)
 
     @property
     def script_times(self) -> str:
         """The ``SCRIPT_HEADER`` value: the time the first script received the message, and the current time."""
-        received_ms = str(self.consumed.headers.get(SCRIPT_HEADER) or self._received_ms).partition("-")[0]
+        received_ms = SCRIPT_HEADER.read_or(self.consumed.headers, str(self._received_ms)).partition("-")[0]
         return f"{received_ms}-{int(time.time() * 1000)}"
 
     @property
@@ -325,9 +302,9 @@ class Message(MutableMapping[str, Any]):
 
     def encode(self, queue: str, priority: int | None = None) -> QueueMessage:
         """Encode a copy of this message for *queue*, keeping its trace context, priority and identity."""
-        headers = self.trace_headers | {SCRIPT_HEADER: self.script_times}
+        headers = self.trace_headers | SCRIPT_HEADER.write(self.script_times)
         if self.redelivered:
-            headers[REDELIVERED_HEADER] = True
+            headers |= REDELIVERED_HEADER.write()
         return QueueMessage(
             body=encode_json(self._properties),
             type=OUTBOX_TYPE,
@@ -345,14 +322,12 @@ class Message(MutableMapping[str, Any]):
         """
         identity, consumed = self._identity, self.consumed
         checksum = compute_checksum(self._properties)
-        is_legacy = self.amqp_id.startswith(LEGACY_ID_PREFIX) or (
-            consumed.type == INBOX_TYPE and not identity.is_issued_by_mtaq
-        )
+        is_legacy = needs_legacy_copy_ids(consumed, self.amqp_id, identity)
         # Without a digest, mtaq 0.3 may have queued it, and a script of that version may have forwarded it already.
         step = COPIED_STEP + compute_digest(self._properties) if identity.has_digest else ""
         destination = (queue, self.envelope, self.recipient if is_legacy else checksum + step)
         number = self._publish_counts[destination] = self._publish_counts.get(destination, 0) + 1
-        if is_legacy:  # mtaq 0.2 queued it, and a script of that version may have forwarded it already
+        if is_legacy:
             return legacy_script_copy_id(consumed, self.amqp_id, destination, number)
         seed = (identity.former_key or identity.key) + f"{consumed.queue}\0{queue}\0{checksum}{step}\0{number}".encode()
         return format_amqp_id(derive_copy_id(identity.id, seed), checksum, self.copy_id, step)

@@ -31,9 +31,10 @@ from mtaq.client.renamed import renamed_arguments
 from mtaq.client.reporter import StatusReporter
 from mtaq.client.results import DeliveryResult
 from mtaq.config.storage import parse_storage_address
+from mtaq.model.amqp_headers import REDELIVERED_HEADER
 from mtaq.model.errors import BadMessage, ConfigError, TopologyMismatch
 from mtaq.model.identity import RANDOM_BYTES
-from mtaq.model.queue_message import REDELIVERED_HEADER, QueueMessage, QueueSpec
+from mtaq.model.queue_message import QueueMessage, QueueSpec
 from mtaq.store.content import MessageStore
 from mtaq.store.offload import OFFLOAD_THRESHOLD_BYTES, offload_content, offload_queue_message
 
@@ -300,7 +301,7 @@ class Queues:
         if self._store is not None and len(queue_message.body) > OFFLOAD_THRESHOLD_BYTES:
             queue_message = await offload_queue_message(queue_message, self._store)
         if delay_s > 0:  # a broker crash as the delay expires can duplicate the message
-            queue_message = replace(queue_message, headers={**queue_message.headers, REDELIVERED_HEADER: True})
+            queue_message = replace(queue_message, headers={**queue_message.headers, **REDELIVERED_HEADER.write()})
         await self.publish_encoded(queue, queue_message, delay_s=delay_s)
 
     async def send(

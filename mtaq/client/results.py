@@ -9,8 +9,8 @@ from types import TracebackType
 from typing import Any, Literal, Self, cast, get_args
 
 from mtaq.client.message import Message
+from mtaq.model.amqp_headers import OUTCOME_HEADER
 from mtaq.model.errors import BadMessage
-from mtaq.model.queue_message import OUTCOME_HEADER
 from mtaq.model.times import parse_time
 
 State = Literal["delivered", "deferred", "failed"]
@@ -100,7 +100,7 @@ class DeliveryResult:
 
 
 def _get_delivery_state(message: Message, last_result: Mapping[str, Any]) -> State:
-    outcome = message.consumed.headers.get(OUTCOME_HEADER)
+    outcome = OUTCOME_HEADER.read(message.consumed.headers)
     for state in get_args(State):
         if state == outcome:
             return cast(State, state)

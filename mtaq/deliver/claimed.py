@@ -11,7 +11,7 @@ from typing import Final
 import orjson
 
 from mtaq.model.amqp_headers import IMPORT_HEADER, REDELIVERED_HEADER, describe_returned_result
-from mtaq.model.copies import RECEIVED_STEP, CopyIdentity, derive_copy_id, format_amqp_id, identify
+from mtaq.model.copies import CopyIdentity, derive_copy_id, format_amqp_id, identify, was_received_by_older_release
 from mtaq.model.errors import BadMessage
 from mtaq.model.legacy_ids import legacy_result_recipient
 from mtaq.model.message import OutboxMessage
@@ -50,10 +50,10 @@ class ClaimedMessage:
 
     @property
     def may_have_other_key(self) -> bool:
-        """Whether ``DeliveryJournal.choose_key`` must be asked. A step without a digest is mail that 0.3 received."""
+        """Whether ``DeliveryJournal.choose_key`` must be asked."""
         if not is_first_delivery(self.delivery) or self.message.attempts:
             return True
-        return IMPORT_HEADER.is_in(self.delivery.headers) or self.identity.step == RECEIVED_STEP
+        return IMPORT_HEADER.is_in(self.delivery.headers) or was_received_by_older_release(self.identity)
 
     @property
     def priority(self) -> int:

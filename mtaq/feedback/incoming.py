@@ -20,9 +20,10 @@ from mtaq.feedback.service import FeedbackService
 from mtaq.feedback.tokens import HEADER_NAME, TOKEN_PATTERN, UnsubscribeLink, mask_return_paths, mask_token
 from mtaq.mime.headers import body_start
 from mtaq.model.address import Address
+from mtaq.model.amqp_headers import REDELIVERED_HEADER
 from mtaq.model.codec import encode_content
 from mtaq.model.copies import FOLLOW_UP_STEP, compute_checksum, derive_copy_id, format_amqp_id
-from mtaq.model.queue_message import DSN_TYPE, REDELIVERED_HEADER, QueueMessage
+from mtaq.model.queue_message import DSN_TYPE, QueueMessage
 from mtaq.reports import Report
 from mtaq.reports.categories import RECIPIENT_CATEGORIES
 from mtaq.reports.original import RETURNED_TYPES
@@ -123,7 +124,7 @@ class IncomingFeedback:
             type=DSN_TYPE,
             correlation_id=copy_id,
             publish_id=format_amqp_id(copy_id, compute_checksum(properties), mail.copy_id, FOLLOW_UP_STEP),
-            headers={REDELIVERED_HEADER: True},
+            headers=REDELIVERED_HEADER.write(),
         )
 
 

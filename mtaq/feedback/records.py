@@ -10,7 +10,8 @@ from typing import Any, Literal, NamedTuple, Self
 import orjson
 
 from mtaq.client.results import KNOWN_PROPERTIES
-from mtaq.model.queue_message import OUTCOME_HEADER, RESULT_TYPE, QueueMessage
+from mtaq.model.amqp_headers import OUTCOME_HEADER
+from mtaq.model.queue_message import RESULT_TYPE, QueueMessage
 from mtaq.model.times import format_time
 from mtaq.reports.categories import ADDRESS
 from mtaq.smtp.grammar import parse_mailbox
@@ -147,5 +148,5 @@ def build_result(mail: SentMail, feedback: Feedback, now: datetime) -> QueueMess
         body=orjson.dumps(mail.properties | mail.describe() | {"envelope": mail.envelope, "results": results}),
         type=RESULT_TYPE,
         correlation_id=mail.message_id.encode()[:_MAX_CORRELATION_ID_BYTES].decode(errors="ignore"),
-        headers={OUTCOME_HEADER: "failed" if is_bounce else "delivered"},
+        headers=OUTCOME_HEADER.write("failed" if is_bounce else "delivered"),
     )

@@ -101,6 +101,10 @@ class FlagHeader(Header):
         """Return whether it has a value other than empty, zero or false."""
         return bool(headers.get(self.name))
 
+    def is_true(self, headers: Mapping[str, Any]) -> bool:
+        """Like ``read``, but a value of another type does not count."""
+        return headers.get(self.name) is True
+
     def write(self, is_set: bool = True) -> HeaderDict:
         """Return the header; nothing if the flag is not set."""
         return {self.name: True} if is_set else {}

@@ -123,6 +123,16 @@ def identify_body(amqp_id: str, body: bytes) -> CopyIdentity:
     return identify(amqp_id, body, properties if isinstance(properties, dict) else {})
 
 
+def is_mtaq_amqp_id(amqp_id: str) -> bool:
+    """Return whether an AMQP ``message_id`` starts like one that any release of mtaq gives to a copy."""
+    return amqp_id.startswith((AMQP_ID_PREFIX, LEGACY_ID_PREFIX))
+
+
+def was_received_by_older_release(identity: CopyIdentity) -> bool:
+    """Return whether mtaq 0.3 received the message, so that it may be journaled under ``former_key``."""
+    return identity.step == RECEIVED_STEP
+
+
 def format_amqp_id(copy_id: str, checksum: str, parent_id: str = "", step: str = "") -> str:
     """Return the AMQP ``message_id`` for a copy."""
     return f"{AMQP_ID_PREFIX}{checksum}/{step}/{copy_id}/{parent_id}"

@@ -9,7 +9,7 @@ from hashlib import sha256
 from typing import Any
 
 from mtaq.model.copies import LEGACY_ID_PREFIX, CopyIdentity, hash_queue_message
-from mtaq.model.queue_message import QueueDelivery
+from mtaq.model.queue_message import INBOX_TYPE, QueueDelivery
 
 
 def legacy_journal_key(delivery: QueueDelivery) -> bytes:
@@ -39,6 +39,11 @@ def legacy_follow_up_id(amqp_id: str, seed: bytes) -> str:
     if amqp_id.startswith(LEGACY_ID_PREFIX):
         return LEGACY_ID_PREFIX + digest.hex()
     return str(uuid.UUID(bytes=digest, version=4))
+
+
+def needs_legacy_copy_ids(consumed: QueueDelivery, origin: str, identity: CopyIdentity) -> bool:
+    """Return whether 0.2 queued a message, so that a script of that version may have forwarded it already."""
+    return origin.startswith(LEGACY_ID_PREFIX) or (consumed.type == INBOX_TYPE and not identity.is_issued_by_mtaq)
 
 
 def legacy_script_copy_id(consumed: QueueDelivery, origin: str, destination: tuple[str, str, str], number: int) -> str:

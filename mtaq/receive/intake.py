@@ -21,6 +21,7 @@ from mtaq.localdb.quotas import QuotaCharge
 from mtaq.mime.extract import extract_shared_fields
 from mtaq.mime.headers import body_start, find_special_headers
 from mtaq.mime.tidy import HIDDEN_HEADERS, remove_hidden_headers
+from mtaq.model.amqp_headers import TRACE_HEADER, Headers
 from mtaq.model.codec import STORED_PROPERTIES, stored_properties
 from mtaq.model.copies import (
     DIGESTED_PROPERTIES,
@@ -33,7 +34,7 @@ from mtaq.model.copies import (
 )
 from mtaq.model.errors import BrokerError, QueueFull, StoreError, TooLarge
 from mtaq.model.identity import RANDOM_BYTES, TRACE_RANDOM_BYTES, make_traceparent, transaction_id
-from mtaq.model.queue_message import INBOX_TYPE, REPORT_TYPE, TRACE_HEADER, QueueMessage
+from mtaq.model.queue_message import INBOX_TYPE, REPORT_TYPE, QueueMessage
 from mtaq.model.reply import Reply
 from mtaq.model.stored_key import StoredKey
 from mtaq.receive.decisions import call_message_hooks
@@ -86,9 +87,6 @@ REJECTED: Final = counter("mtaq_messages_refused", "Transactions rejected after 
 DROPPED: Final = counter(
     "mtaq_messages_dropped", "Transactions accepted with 250 but dropped by a hook or pipeline step."
 )
-
-
-Headers = dict[str, str | int | bool]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -219,9 +217,8 @@ class Intake:
             copy_count = sum([len(destination.recipients) for destination in destinations])
             if self._must_store(message) or len(message.content) * copy_count > self._options.store_total_threshold:
                 await self._store_content(message, copy_count)
-            headers: Headers = {
-                TRACE_HEADER: make_traceparent(entropy[RANDOM_BYTES:], sample_threshold=self._options.trace_share)
-            }
+            traceparent = make_traceparent(entropy[RANDOM_BYTES:], sample_threshold=self._options.trace_share)
+            headers = TRACE_HEADER.write(traceparent)
             await publish_all(self._broker, self._build_copies(message, destinations, context, headers))
             self._log_accepted(message, destinations, context, headers)
             return reply

@@ -24,6 +24,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
 
+from mtaq.model.amqp_headers import IMPORT_HEADER, SCRIPT_HEADER, TRACE_HEADER
 from mtaq.telemetry.events import Record, format_json_line
 from mtaq.telemetry.shape import build_shape, field_names
 from mtaq.telemetry.transcript import Chunk, pack_transcript, transcript_lines
@@ -237,9 +238,9 @@ def build_entry(record: Record, detail: EventDetail | None) -> tuple[Record, Rec
     if detail is None:
         return record, None
     entry = dict(record)
-    for name in ("traceparent", "script", "imported"):
-        if name in detail.headers:
-            entry[name] = str(detail.headers[name])[:200]
+    for header in (TRACE_HEADER, SCRIPT_HEADER, IMPORT_HEADER):
+        if header.is_in(detail.headers):
+            entry[header.name] = header.read(detail.headers)[:200]
     header_id = detail.header_id
     if header_id is None and detail.header_prefix:
         match = _MESSAGE_ID_HEADER.search(detail.header_prefix)

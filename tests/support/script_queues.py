@@ -17,7 +17,7 @@ import orjson
 
 from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
-from mtaq.client.message import TRIES_HEADER
+from mtaq.model.amqp_headers import TRIES_HEADER
 from mtaq.model.queue_message import INBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.queues import Inbox
 from tests.support.waiting import MAX_WAIT_S, until
@@ -39,7 +39,7 @@ class ScriptQueues:
 
     async def put(self, queue: str, messages: Iterable[dict[str, Any]], *, tries: int = 0) -> None:
         """Publish *messages* to *queue*, as if a script had failed on them *tries* times."""
-        headers = {TRIES_HEADER: tries} if tries else {}
+        headers = TRIES_HEADER.write(tries) if tries else {}
         for message in messages:
             queue_message = QueueMessage(body=orjson.dumps(message), type=INBOX_TYPE, headers=headers)
             await self.broker.publish(self.names[queue], queue_message, timeout_s=MAX_WAIT_S)

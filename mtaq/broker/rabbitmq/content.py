@@ -14,23 +14,21 @@ import zlib
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from mtaq.broker.rabbitmq.frames import PRIORITY_HEADER
+from mtaq.model.amqp_headers import PRIORITY_HEADER, RENEWED_BY_HEADER
 
 GZIP: Final = "gzip"
 
 #: A body may decompress to this multiple of the message size limit.
 MAX_INFLATION_RATIO: Final = 4
 
-#: Identifies the scan that republished a message. Hidden from readers, like the headers below.
-RENEWED_BY_HEADER: Final = "x-mtaq-renewed-by"
-#: Headers that the broker adds when dead-lettering or redelivering.
+#: Headers that the broker adds when dead-lettering or redelivering, and that of a renewal. Readers don't see them.
 BROKER_HEADER_PREFIXES: Final = (
     "x-death",
     "x-first-death-",
     "x-last-death-",
     "x-delivery-count",
     "x-acquired-count",
-    RENEWED_BY_HEADER,
+    RENEWED_BY_HEADER.name,
 )
 
 _HeaderValue = str | int | bool
@@ -49,7 +47,9 @@ def application_headers(table: Mapping[str, object]) -> Mapping[str, _HeaderValu
     return {
         name: value
         for name, value in table.items()
-        if isinstance(value, (str, int)) and not name.startswith(BROKER_HEADER_PREFIXES) and name != PRIORITY_HEADER
+        if isinstance(value, (str, int))
+        and not name.startswith(BROKER_HEADER_PREFIXES)
+        and name != PRIORITY_HEADER.name
     }
 
 

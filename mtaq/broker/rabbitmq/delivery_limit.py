@@ -21,12 +21,12 @@ from dataclasses import replace
 
 from mtaq.broker.address import RabbitMQAddress
 from mtaq.broker.options import BrokerOptions
-from mtaq.broker.rabbitmq.content import RENEWED_BY_HEADER
 from mtaq.broker.rabbitmq.frames import ContentProperties
 from mtaq.broker.rabbitmq.link import AmqpLink
 from mtaq.broker.rabbitmq.management import ManagementApi, effective_delivery_limit
 from mtaq.broker.rabbitmq.publish import Publisher
 from mtaq.broker.rabbitmq.topology import Topology
+from mtaq.model.amqp_headers import REDELIVERED_HEADER, RENEWED_BY_HEADER, SCAN
 from mtaq.model.errors import BrokerError, BrokerUnavailable
 from mtaq.model.queue_message import ScannedMessage, copy_for_republish
 
@@ -90,7 +90,8 @@ class DeliveryLimitGuard:
 
         A failure does not abort the scan: exporting or purging must still work on a broker that is full.
         """
-        copy = copy_for_republish(message, {**message.headers, "redelivered": True, RENEWED_BY_HEADER: scan_id})
+        headers = SCAN.keep_headers(message.headers) | REDELIVERED_HEADER.write() | RENEWED_BY_HEADER.write(scan_id)
+        copy = copy_for_republish(message, headers)
         try:
             await self._publisher.publish(message.queue, copy, timeout_s=_PUBLISH_TIMEOUT_S)
         except BrokerError as error:

@@ -10,7 +10,8 @@ import struct
 from collections.abc import Iterator, Mapping
 
 from mtaq.broker.rabbitmq.content import BROKER_HEADER_PREFIXES, GZIP
-from mtaq.broker.rabbitmq.frames import PRIORITY_HEADER, ContentProperties, decode_scalar, encode_headers, read_table
+from mtaq.broker.rabbitmq.frames import ContentProperties, decode_scalar, encode_headers, read_table
+from mtaq.model.amqp_headers import PRIORITY_HEADER
 
 _CONTENT_HEADER = struct.Struct(">HHQH")  # class, weight, size of the body, flags
 _UINT32 = struct.Struct(">I")
@@ -72,7 +73,7 @@ def merge_extra_properties(header: bytes, extra_properties: bytes, *, delayed: b
 def _survives_round_trip(name: bytes, value: bytes) -> bool:
     """Return whether decoding and re-encoding the header reproduces it."""
     text, scalar = name.decode(errors="replace"), decode_scalar(value)
-    if text == PRIORITY_HEADER and isinstance(scalar, int):
+    if text == PRIORITY_HEADER.name and isinstance(scalar, int):
         return True
     return (
         text.encode() == name and scalar is not None and encode_headers({text: scalar}) == _encode_table({name: value})

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from pamqp.encode import field_table as write_table
 
+from mtaq.model.amqp_headers import PRIORITY_HEADER
 from mtaq.model.queue_message import QueueMessage
 
 METHOD: Final = 1
@@ -63,9 +64,7 @@ _APP_ID: Final = 1 << 3
 _DEFAULT_FLAGS: Final = _CONTENT_TYPE | _DELIVERY_MODE | _MESSAGE_ID | _TIMESTAMP | _TYPE | _APP_ID
 
 
-#: Carries the original priority when the AMQP priority has to differ from it.
-PRIORITY_HEADER: Final = "priority"
-_PRIORITY_FIELD: Final = bytes((len(PRIORITY_HEADER),)) + PRIORITY_HEADER.encode()
+_PRIORITY_FIELD: Final = bytes((len(PRIORITY_HEADER.name),)) + PRIORITY_HEADER.name.encode()
 
 
 class ContentProperties(NamedTuple):
@@ -106,8 +105,8 @@ class ContentProperties(NamedTuple):
     def priority(self) -> int:
         """The publisher's original priority, which may differ from the AMQP priority."""
         if self.table.find(_PRIORITY_FIELD) >= 0:
-            original_priority = self.headers.get(PRIORITY_HEADER)
-            if isinstance(original_priority, int) and 0 <= original_priority <= 255:
+            original_priority = PRIORITY_HEADER.read(self.headers)
+            if original_priority is not None and 0 <= original_priority <= 255:
                 return original_priority
         return self.amqp_priority
 
@@ -144,7 +143,7 @@ def content_header(
         parts.append(_encode_short_string(encoding))
     headers, priority = message.headers, message.priority if amqp_priority is None else amqp_priority
     if priority != message.priority:
-        headers = {**headers, PRIORITY_HEADER: message.priority}
+        headers = {**headers, PRIORITY_HEADER.name: message.priority}
     if headers:
         flags |= _HEADERS
         parts.append(encode_headers(headers))

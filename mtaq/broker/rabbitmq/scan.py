@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from mtaq.broker.port import REMOVE, ScanSelector
-from mtaq.broker.rabbitmq.content import GZIP, RENEWED_BY_HEADER, application_headers, inflate
+from mtaq.broker.rabbitmq.content import GZIP, application_headers, inflate
 from mtaq.broker.rabbitmq.delivery_limit import DeliveryLimitGuard, delivery_count
 from mtaq.broker.rabbitmq.extra_properties import extract_extra_properties
 from mtaq.broker.rabbitmq.frames import ContentProperties
@@ -34,6 +34,7 @@ from mtaq.broker.rabbitmq.holding import MAX_IDLE_S, DelaySchedule, RawDelivery,
 from mtaq.broker.rabbitmq.ladder import RUNGS, delay_schedule, rung_name
 from mtaq.broker.rabbitmq.link import AmqpLink, translate_errors
 from mtaq.broker.rabbitmq.topology import Topology
+from mtaq.model.amqp_headers import RENEWED_BY_HEADER, SCAN
 from mtaq.model.errors import BrokerUnavailable, UnconfirmedPublish
 from mtaq.model.queue_message import (
     OUTBOX_TYPE,
@@ -343,7 +344,7 @@ class _Scan:
     def _receive(self, scan_channel: ScanChannel, delivery: RawDelivery) -> None:
         self._last_delivery_at = self._loop.time()
         schedule = self._read_delay_schedule(delivery)
-        if delivery.properties.headers.get(RENEWED_BY_HEADER) == self._id:  # our own copy; the original was seen
+        if RENEWED_BY_HEADER.read(delivery.properties.headers) == self._id:  # our own copy; the original was seen
             scan_channel.hold(delivery, schedule)
             return
         if self._seen_count >= self._expected_count or self._failure is not None:
@@ -425,9 +426,8 @@ class _Scan:
         schedule: DelaySchedule | None,
     ) -> None:
         """Republish a message with its remaining delay, when the scan cannot keep it unacknowledged."""
-        message = copy_for_republish(
-            scanned_message, {**scanned_message.headers, **self._request.republish_headers}, type=OUTBOX_TYPE
-        )
+        headers = {**SCAN.keep_headers(scanned_message.headers), **self._request.republish_headers}
+        message = copy_for_republish(scanned_message, headers, type=OUTBOX_TYPE)
         if await self._try_publish(self._request.queue, message, _compute_remaining_delay_s(schedule)):
             scan_channel.ack(delivery.tag)
         else:

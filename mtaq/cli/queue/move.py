@@ -17,14 +17,8 @@ from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker
 from mtaq.cli.queue.requeue import Selection, add_selection_arguments
 from mtaq.config import Settings
 from mtaq.deliver.delays.requeue import QueuedMail
-from mtaq.model.queue_message import (
-    REDELIVERED_HEADER,
-    QueueMessage,
-    ScanCounts,
-    ScannedMessage,
-    copy_for_republish,
-    is_outbox_subqueue,
-)
+from mtaq.model.amqp_headers import REDELIVERED_HEADER, SCAN
+from mtaq.model.queue_message import QueueMessage, ScanCounts, ScannedMessage, copy_for_republish, is_outbox_subqueue
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
 
@@ -89,7 +83,7 @@ def _move(args: argparse.Namespace) -> int:
 
 def _copy_as_redelivered(message: ScannedMessage) -> QueueMessage:
     """Copy *message* and mark it as redelivered, since a crash during the move could duplicate it."""
-    return copy_for_republish(message, {**message.headers, REDELIVERED_HEADER: True})
+    return copy_for_republish(message, SCAN.keep_headers(message.headers) | REDELIVERED_HEADER.write())
 
 
 def _run_purge(args: argparse.Namespace) -> int:

@@ -11,6 +11,7 @@ from mtaq.console.problems import FieldError
 from mtaq.console.schemas import Chip, Effect
 from mtaq.console.snapshot import ConsoleState
 from mtaq.deliver.delays.requeue import RequeueFilter
+from mtaq.model.amqp_headers import DEAD_REASON_HEADER
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import BrokerState, ScannedMessage
 
@@ -32,7 +33,7 @@ async def requeue(state: ConsoleState, reason: str, limit: int | None, *, dry_ru
 
     def should_requeue(message: ScannedMessage) -> bool:
         nonlocal selected_count
-        if selected_count == limit or (reason and str(message.headers.get("reason", "")) != reason):
+        if selected_count == limit or (reason and DEAD_REASON_HEADER.read(message.headers) != reason):
             return False
         selected_count += 1
         return True

@@ -20,6 +20,7 @@ from mtaq.console.stats.flow import (
 )
 from mtaq.console.stats.site_names import display_name
 from mtaq.diagnostics.health.scripts import MAX_INBOX_AGE_S
+from mtaq.model.amqp_headers import DEAD_REASON_HEADER
 from mtaq.model.queue_message import QueueDepth, ScannedMessage, is_outbox_subqueue
 
 #: Bucket boundaries of the retry schedule. A final bucket holds everything later.
@@ -177,7 +178,7 @@ async def group_dead_letters(state: ConsoleState) -> list[DeadLetterGroup]:
     reason_counts: Counter[str] = Counter()
 
     def count_reason(message: ScannedMessage) -> None:
-        reason_counts[str(message.headers.get("reason") or "no reason is given")] += 1
+        reason_counts[DEAD_REASON_HEADER.read_or(message.headers, "no reason is given")] += 1
 
     await state.queues.broker.scan(name, count_reason, limit=MAX_DEAD_LETTERS_SAMPLED)
     first_seen_by_reason = {

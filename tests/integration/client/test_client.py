@@ -22,9 +22,10 @@ from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.client import Message, address_from_environment, connect
 from mtaq.client import sync as plain
+from mtaq.model.amqp_headers import SCRIPT_HEADER
 from mtaq.model.copies import identify_body
 from mtaq.model.errors import BadMessage, BrokerError, BrokerUnavailable, UnconfirmedPublish
-from mtaq.model.queue_message import INBOX_TYPE, OUTBOX_TYPE, SCRIPT_HEADER, QueueDelivery, QueueMessage, QueueSpec
+from mtaq.model.queue_message import INBOX_TYPE, OUTBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.rabbitmq import RabbitNode
 from tests.support.waiting import MAX_WAIT_S, until
 
@@ -71,7 +72,7 @@ def inbox_json(**changes: Any) -> dict[str, Any]:
 
 def without_times(headers: Mapping[str, Any]) -> dict[str, Any]:
     """Return *headers* without the script's timing header."""
-    return {name: value for name, value in headers.items() if name != SCRIPT_HEADER}
+    return {name: value for name, value in headers.items() if name != SCRIPT_HEADER.name}
 
 
 async def put(broker: Broker, queue: str, body: dict[str, Any] | bytes, **fields: Any) -> None:

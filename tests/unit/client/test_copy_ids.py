@@ -8,8 +8,9 @@ import pytest
 from mtaq.client import Message
 from mtaq.client.encoding import encode_new_message, new_copy_id
 from mtaq.deliver.cancellation import Candidate
+from mtaq.model.amqp_headers import IMPORT_HEADER
 from mtaq.model.copies import compute_checksum, identify_body
-from mtaq.model.queue_message import IMPORT_HEADER, INBOX_TYPE
+from mtaq.model.queue_message import INBOX_TYPE
 from mtaq.model.times import to_unix_ms, utc_now
 from mtaq.state.cancellations import Cancellation
 
@@ -81,4 +82,6 @@ def test_mail_imported_after_a_cancellation_stays_uncancelled_when_script_forwar
     assert Candidate(consume().encode("outbox")).matches(cancellation)
     copy = consume(arrived=cancellation.cutoff_ms + 1, imported="import-1").encode("outbox")
     assert not Candidate(copy).matches(cancellation)
-    assert copy.headers[IMPORT_HEADER] == "import-1"  # or the journal would drop it as a duplicate of the failed copy
+    assert (
+        copy.headers[IMPORT_HEADER.name] == "import-1"
+    )  # or the journal would drop it as a duplicate of the failed copy

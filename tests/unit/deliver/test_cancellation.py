@@ -3,7 +3,7 @@
 import pytest
 
 from mtaq.localdb.idempotency import IdempotencyKeys
-from mtaq.model.queue_message import ARRIVED_HEADER, CANCELLED_HEADER
+from mtaq.model.amqp_headers import ARRIVED_HEADER, CANCELLED_HEADER
 from mtaq.model.times import format_time
 from mtaq.state.rules.pause import Pause
 from mtaq.state.scopes import Scope
@@ -14,7 +14,7 @@ from tests.support.fake_mx import Script
 pytestmark = pytest.mark.compiled
 
 DAY_S = 86_400
-CANCELLED = {CANCELLED_HEADER: "request"}
+CANCELLED = {CANCELLED_HEADER.name: "request"}
 
 
 @pytest.fixture
@@ -73,19 +73,19 @@ async def test_dead_letter_holds_no_idempotency_key_until_it_is_requeued(keys, m
 
 async def test_arrival_time_survives_dead_lettering():
     async with relay() as (harness, _):
-        await harness.deliver(outbox_json(maxattempts="lots"), headers={ARRIVED_HEADER: 4711})
-        assert harness.queues.stored["dead"][0].queue_message.headers[ARRIVED_HEADER] == 4711
+        await harness.deliver(outbox_json(maxattempts="lots"), headers={ARRIVED_HEADER.name: 4711})
+        assert harness.queues.stored["dead"][0].queue_message.headers[ARRIVED_HEADER.name] == 4711
 
 
 async def test_arrival_time_survives_parking_and_retries():
     async with relay(Script(replies={"RCPT": b"450 4.2.0 later\r\n"})) as (harness, _):
         pause(harness)
         await harness.deliver(outbox_json())
-        arrived_ms = harness.queues.stored["outbox"][0].queue_message.headers[ARRIVED_HEADER]
+        arrived_ms = harness.queues.stored["outbox"][0].queue_message.headers[ARRIVED_HEADER.name]
         set_rules(harness.control, "pauses")
         await redeliver(harness)
         [retry] = harness.queues.stored["outbox"]
-        assert (len(retry.json["results"]), retry.queue_message.headers[ARRIVED_HEADER]) == (1, arrived_ms)
+        assert (len(retry.json["results"]), retry.queue_message.headers[ARRIVED_HEADER.name]) == (1, arrived_ms)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from mtaq.model.queue_message import IMPORT_HEADER
+from mtaq.model.amqp_headers import IMPORT_HEADER
 from mtaq.telemetry.history import EventDetail, build_entry
 from mtaq.telemetry.message_trace import build_traces
 from mtaq.telemetry.status_text import format_ordinal
@@ -108,7 +108,7 @@ def test_summary_hides_the_proxy_address():
 
 
 def test_trace_attributes_changes_in_reimported_mail_to_edited_export_not_script():
-    entry, _ = build_entry(DEFERRED | {"forward_path": "bob@example.com"}, EventDetail({IMPORT_HEADER: "1f"}))
+    entry, _ = build_entry(DEFERRED | {"forward_path": "bob@example.com"}, EventDetail({IMPORT_HEADER.name: "1f"}))
     (trace,) = build_traces([ACCEPTED, entry])
     assert "script" not in trace.steps[1].title
     assert "an edit of the export set recipient to bob@example.com" in trace.steps[1].text
