@@ -15,7 +15,7 @@ from mtaq.deliver.delays.parking import PARKING_REASONS, Postponed
 from mtaq.deliver.journal import DuplicateRisk
 from mtaq.mime.headers import unfold
 from mtaq.mime.words import decode_header_bytes, decode_words
-from mtaq.model.amqp_headers import REDELIVERED_HEADER, UNRECORDED_HEADER, UNTIL_HEADER
+from mtaq.model.amqp_headers import PARKED_UNTIL_HEADER, REDELIVERED_HEADER, UNRECORDED_HEADER
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import Outcome
@@ -270,7 +270,7 @@ def is_in_history(claimed_message: ClaimedMessage) -> bool:
     if UNRECORDED_HEADER.is_in(headers):
         return False
     was_scheduled = message.due_at is not None and REDELIVERED_HEADER.is_in(headers)
-    return message.attempts > 0 or UNTIL_HEADER.is_in(headers) or was_scheduled
+    return message.attempts > 0 or PARKED_UNTIL_HEADER.is_in(headers) or was_scheduled
 
 
 def _build_history_detail(claimed_message: ClaimedMessage, transcript: Sequence[Chunk]) -> EventDetail:

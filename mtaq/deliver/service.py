@@ -50,7 +50,7 @@ from mtaq.dns.resolver import Resolver
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.feedback.records import Feedback
 from mtaq.localdb.idempotency import IdempotencyKeys
-from mtaq.model.amqp_headers import GRACE_HEADER, REQUEUE_HEADER, UNTIL_HEADER, Headers
+from mtaq.model.amqp_headers import GRACE_HEADER, PARKED_UNTIL_HEADER, REQUEUE_HEADER, Headers
 from mtaq.model.dns import DnsLookup
 from mtaq.model.errors import BadMessage, ClaimConflict
 from mtaq.model.message import OutboxMessage
@@ -326,7 +326,7 @@ class DeliveryService:
         """Attempt the message if it is due. The result is ``None`` if the outcome is to park it instead."""
         claimed_message = claim.claimed
         message, headers = claimed_message.message, claimed_message.delivery.headers
-        parking_state = parse_parking_headers(headers) if UNTIL_HEADER.is_in(headers) else None
+        parking_state = parse_parking_headers(headers) if PARKED_UNTIL_HEADER.is_in(headers) else None
         schedule = schedule_message(
             message,
             now=self._clock(),

@@ -15,8 +15,9 @@ from mtaq.model.times import format_time, parse_time
 Headers = Mapping[str, str | int | bool]
 HeaderDict = dict[str, str | int | bool]
 
-#: All headers, by name. Creating a ``Header`` adds it.
+#: All headers by name, and all transitions. Creating one adds it.
 HEADERS: Final[dict[str, Header]] = {}
+TRANSITIONS: Final[list[Transition]] = []
 
 _HELD: Final = "9999-01-01 00:00:00"
 _BOUNCE_SUFFIX: Final = " bounce"
@@ -34,6 +35,7 @@ class Transition:
         self.name = name
         self.meaning = meaning
         self.keeps_foreign = keeps_foreign
+        TRANSITIONS.append(self)
 
     def keep_headers(self, headers: Mapping[str, Any]) -> HeaderDict:
         """Return the headers that survive this transition."""
@@ -216,7 +218,7 @@ EXACT_OWNER_HEADER: Final = TextHeader(
     "idempotency-exact-owner", _WAITS | {DEAD_LETTER},
     "The same, if it was parked during its first claim, so that it is not mistaken for an identical message")
 
-UNTIL_HEADER: Final = TimeHeader("parked-until", _STAYS_PARKED, "When the parked message is due to return")
+PARKED_UNTIL_HEADER: Final = TimeHeader("parked-until", _STAYS_PARKED, "When the parked message is due to return")
 PARKED_REASON_HEADER: Final = TextHeader("parked-reason", _STAYS_PARKED, "Why it waits, such as `throttle` or `pause`")
 SITE_HEADER: Final = TextHeader("parked-site", _STAYS_PARKED, "Its site, for scans to select by; also set on a retry")
 SOURCE_HEADER: Final = TextHeader("parked-source", _STAYS_PARKED, "Its source IP, if one was chosen")

@@ -15,12 +15,12 @@ from mtaq.model.amqp_headers import (
     GRACE_HEADER,
     PARK_COUNT_HEADER,
     PARKED_REASON_HEADER,
+    PARKED_UNTIL_HEADER,
     RESERVATION_HEADER,
     ROUTE_HEADER,
     SEEN_HEADER,
     SITE_HEADER,
     SOURCE_HEADER,
-    UNTIL_HEADER,
     VISITED_HEADER,
     HeaderDict,
     Headers,
@@ -31,6 +31,8 @@ from mtaq.model.amqp_headers import (
 #: unavailable. ``database``: the cluster's database is unavailable. ``source-ip``: the source IP's host is down.
 ParkingReason = Literal["throttle", "full", "pause", "warm-up", "storage", "database", "source-ip"]
 PARKING_REASONS: tuple[ParkingReason, ...] = get_args(ParkingReason)
+
+UNTIL_HEADER = PARKED_UNTIL_HEADER.name
 
 #: The backoff reaches its maximum well before this count.
 _MAX_PARK_COUNT = 100
@@ -105,11 +107,11 @@ class ParkingState:
 
 def parse_parking_headers(headers: Headers) -> ParkingState | None:
     """Parse the parking headers; return ``None`` if the message was not parked."""
-    if not UNTIL_HEADER.is_in(headers):
+    if not PARKED_UNTIL_HEADER.is_in(headers):
         return None
     try:
         return ParkingState(
-            until=UNTIL_HEADER.read(headers),
+            until=PARKED_UNTIL_HEADER.read(headers),
             source=SOURCE_HEADER.read(headers) if SOURCE_HEADER.is_in(headers) else None,
             reservation_key=bytes.fromhex(RESERVATION_HEADER.read(headers)),
             park_count=min(max(PARK_COUNT_HEADER.read(headers) or 0, 0), _MAX_PARK_COUNT),
@@ -132,7 +134,7 @@ def build_parking_headers(
     """
     headers = {
         **postponement.headers,
-        **UNTIL_HEADER.write(until),
+        **PARKED_UNTIL_HEADER.write(until),
         **PARKED_REASON_HEADER.write(postponement.reason),
         **SITE_HEADER.write(postponement.site[:_MAX_SITE_CHARS]),
         **SEEN_HEADER.write(seen_at),

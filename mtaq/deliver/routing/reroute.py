@@ -19,11 +19,11 @@ from mtaq.deliver.delays.parking import ParkingState, Postponed, parse_parking_h
 from mtaq.deliver.routing.hosts import ClusterHosts
 from mtaq.model.amqp_headers import (
     BLOCKED_HEADER,
+    PARKED_UNTIL_HEADER,
     REROUTE,
     SEEN_HEADER,
     SOURCE_HEADER,
     UNRECORDED_HEADER,
-    UNTIL_HEADER,
     VISITED_HEADER,
     HeaderDict,
     Headers,
@@ -63,7 +63,7 @@ class Rerouted(Postponed):
         """
         rerouted_headers = REROUTE.keep_headers(headers)
         if parse_parking_headers(headers) is None:
-            rerouted_headers |= UNTIL_HEADER.write(now) | SEEN_HEADER.write(seen_at)
+            rerouted_headers |= PARKED_UNTIL_HEADER.write(now) | SEEN_HEADER.write(seen_at)
         return {
             **rerouted_headers,
             **SOURCE_HEADER.write(self.source or ""),
