@@ -8,6 +8,7 @@ import time
 from mtaq.broker.port import Broker
 from mtaq.model.errors import BrokerError, BrokerUnavailable, UnconfirmedPublish
 from mtaq.model.queue_message import BrokerState, QueueMessage, QueueSpec
+from mtaq.storage import catalogue
 from mtaq.telemetry.event_types import BROKER_LOST, BROKER_RESTORED
 from mtaq.telemetry.events import EventLog
 
@@ -16,7 +17,7 @@ MIN_RECONNECT_DELAY_S = 0.5
 MAX_RECONNECT_DELAY_S = 5.0
 
 #: The queue for health probes, which discards its messages.
-PROBE_QUEUE = QueueSpec(name="mtaq.trial", discards_messages=True)
+PROBE_QUEUE = QueueSpec(name=catalogue.PROBE_QUEUE.name, discards_messages=True)
 #: Probe after this long without a confirm. The timeout allows for a leader election.
 PROBE_AFTER_S = 5.0
 PROBE_TIMEOUT_S = 5.0

@@ -29,6 +29,7 @@ from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, ConfigError, describe_error
 from mtaq.model.times import format_time
 from mtaq.runtime import exits
+from mtaq.storage import catalogue
 
 if TYPE_CHECKING:
     from mtaq.state.audit_log import Author
@@ -82,7 +83,8 @@ def read_database(settings: Settings, operation: Callable[[Database], T]) -> T:
 
 def read_database_if_available(settings: Settings, operation: Callable[[Database], T]) -> T | None:
     """Run the read-only *operation*, or return ``None`` if the database is missing or unavailable."""
-    if settings.state.database_address is None and not Path(settings.process.data_directory, "mtaq.db").exists():
+    default_path = Path(settings.process.data_directory, catalogue.RULES_DB)
+    if settings.state.database_address is None and not default_path.exists():
         return None
     from mtaq.state.database import StateUnavailable
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from mtaq.model.errors import MtaqError
 from mtaq.smtpauth.crypt import hash_password
+from mtaq.storage import catalogue
 
 #: The user and group of the official RabbitMQ and PostgreSQL images.
 SERVER_ID = 999
@@ -40,7 +41,7 @@ def _is_readable_by_servers(path: Path) -> bool:
 
 def create_console_user(data_directory: Path) -> None:
     """Create the console user ``admin`` with a random password, unless the users file exists."""
-    users_file, password_file = data_directory / "console-users", data_directory / "console-password"
+    users_file, password_file = data_directory / catalogue.CONSOLE_USERS, data_directory / catalogue.CONSOLE_PASSWORD
     if users_file.exists():
         return
     password = secrets.token_urlsafe(18)
@@ -54,7 +55,7 @@ def import_old_volume(data_directory: Path, old_volume: Path) -> None:
 
     The merge runs only once, because repeating it would restore rules that have since been deleted.
     """
-    marker = data_directory / "receive-volume-imported"
+    marker = data_directory / catalogue.VOLUME_IMPORTED
     if marker.exists() or not any(old_volume.iterdir()):
         return
     from mtaq.state.merge_data import merge_data_directory  # slow to import, and rarely needed

@@ -25,6 +25,7 @@ from mtaq.model.errors import ConfigError
 from mtaq.model.extras import describe_missing_extra
 from mtaq.net.run_directory import register_supervisor
 from mtaq.runtime import exits
+from mtaq.storage import catalogue
 from mtaq.store.directory import prepare_directory
 
 if TYPE_CHECKING:
@@ -120,7 +121,7 @@ def _supervise(
     console: list[Listener],
 ) -> int:
     # Processes share metrics through files. prometheus_client reads this variable when it is first imported.
-    directory = Path(settings.process.run_directory) / f"metrics-{supervisor_name}"
+    directory = Path(settings.process.run_directory) / catalogue.METRICS.name.format(supervisor=supervisor_name)
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(mode=0o700)
     os.environ["PROMETHEUS_MULTIPROC_DIR"] = str(directory)
@@ -156,7 +157,7 @@ def create_directories(settings: Settings) -> None:
         directory = Path(name)
         try:
             if key == "storage-address":
-                prepare_directory(directory, Path(data_directory, "message-store"))
+                prepare_directory(directory, Path(data_directory, catalogue.MESSAGE_STORE_RECORD))
             else:
                 directory.mkdir(mode=0o750, parents=True, exist_ok=True)
             if owner is not None and os.geteuid() == 0 and directory.exists():

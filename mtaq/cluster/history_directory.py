@@ -27,12 +27,15 @@ import orjson
 
 from mtaq.cluster.history_table import Part
 from mtaq.localdb.sqlite_file import sync_directory
+from mtaq.storage import catalogue
 from mtaq.telemetry.history import FILE_MODE, FILES_PER_SHARE, SHARES, HistoryLimits, Share, file_start_time, retention
 from mtaq.telemetry.history_files import COPY_MARK, read_timestamp
 
 BATCH_BYTES = 2 << 20
 
-_STATE_FILE, _LOCK_FILE, _SYNCED_FILE = "sharing.json", "sharing.lock", "sharing.synced"
+_STATE_FILE, _LOCK_FILE, _SYNCED_FILE = (
+    catalogue.HISTORY_SHARING.name + suffix for suffix in catalogue.HISTORY_SHARING.suffixes
+)
 #: Matches a file that a local process wrote, and not a copy. Names from the database must match too.
 _ORIGINAL_NAME = re.compile(rf"({'|'.join(SHARES)})\.([0-9]{{8}}T[0-9]{{6}})\.([\w-]{{1,64}})\.jsonl", re.ASCII)
 

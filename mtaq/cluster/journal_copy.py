@@ -24,6 +24,7 @@ from mtaq.cluster.journal_table import (
 )
 from mtaq.localdb.claims import Claims
 from mtaq.localdb.journal import Journal, ListedEntry
+from mtaq.storage import catalogue
 from mtaq.telemetry.event_types import DELIVERY_UNCERTAIN
 from mtaq.telemetry.events import EventLog
 
@@ -46,7 +47,7 @@ class JournalCopier:
         self, directory: Path, journal: Journal, claims: Claims, table: JournalTable, events: EventLog
     ) -> None:
         self.is_behind = False
-        self._progress_path = directory / "copied-until"
+        self._progress_path = directory / catalogue.JOURNAL_COPY_PROGRESS
         self._journal = journal
         self._claims = claims
         self._table = table

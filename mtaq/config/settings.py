@@ -22,6 +22,7 @@ from mtaq.config.spool import SpoolOptions
 from mtaq.config.state import StateOptions
 from mtaq.config.storage import StorageOptions
 from mtaq.config.table import OPTIONS, SECTION_OPTIONS, SECTIONS
+from mtaq.storage import catalogue
 
 RawSettings = dict[str, Any]
 """The JSON-serializable form of ``Settings``. Contains secrets: never log it or put it on a command line."""
@@ -74,7 +75,8 @@ class Settings:
     @property
     def database_address(self) -> str:
         """The URL of the rule database."""
-        return self.state.database_address or f"sqlite://{quote(self.process.data_directory.rstrip('/'))}/mtaq.db"
+        directory = quote(self.process.data_directory.rstrip("/"))
+        return self.state.database_address or f"sqlite://{directory}/{catalogue.RULES_DB.name}"
 
     @property
     def uses_default_dsn_queue(self) -> bool:

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from mtaq.model.errors import BrokerError
+from mtaq.storage import catalogue
 
 #: A peer seen within this period may have sent a redelivered message. Matches the journal's retention.
 PEER_RETENTION_S = 7 * 86400
@@ -41,8 +42,8 @@ class PeerInstances:
     """
 
     def __init__(self, directory: Path, announce: Callable[[bytes], Awaitable[None]] | None) -> None:
-        self._marker_path = directory / "neighbours"
-        self._journal_id = _load_journal_id(directory / "identity")
+        self._marker_path = directory / catalogue.OTHER_JOURNAL_SEEN
+        self._journal_id = _load_journal_id(directory / catalogue.JOURNAL_ID)
         self._announce = announce
         self._peer_ids: set[bytes] = set()
         self._announced_at = self._peer_left_at = -math.inf

@@ -17,10 +17,11 @@ from typing import Any
 import orjson
 
 from mtaq.net.control_socket import short_path, start_private_server
+from mtaq.storage import catalogue
 from mtaq.telemetry.events import EventLog, format_json_line
 from mtaq.telemetry.tally import Tally
 
-SOCKET_NAME = "console.sock"
+SOCKET_NAME = catalogue.CONSOLE_SOCKET.name
 
 #: The maximum frame size, and the write buffer size beyond which frames are dropped.
 MAX_FRAME_BYTES = 4 << 20

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mtaq.net.shared_file import SharedFile
+from mtaq.storage import catalogue
 
 MAX_WORKERS = 8192
 
@@ -55,7 +56,7 @@ def register_supervisor(run_directory: Path, command: str) -> Iterator[str]:
     """
     for instance_number in itertools.count(1):
         name = command if instance_number == 1 else f"{command}-{instance_number}"
-        path = run_directory / f"{name}.pid"
+        path = run_directory / catalogue.PID_FILE.name.format(supervisor=name)
         descriptor = _lock_pid_file(path)
         if descriptor is not None:
             break
@@ -113,7 +114,8 @@ class WorkerNumbers:
     """
 
     def __init__(self, run_directory: Path, role: str) -> None:
-        self._file = SharedFile(run_directory / f"workers-{role}", MAX_WORKERS, used_ranges=[(0, MAX_WORKERS)])
+        path = run_directory / catalogue.WORKER_NUMBERS.name.format(role=role)
+        self._file = SharedFile(path, MAX_WORKERS, used_ranges=[(0, MAX_WORKERS)])
 
     def reserve(self, count: int) -> list[int]:
         """Reserve *count* worker numbers, choosing the lowest free ones.

@@ -24,11 +24,12 @@ from typing import Literal
 from mtaq.config import Settings
 from mtaq.limits.clients import client_key
 from mtaq.net.shared_file import SharedFile
+from mtaq.storage import catalogue
 
 SlotDirection = Literal["in", "out"]
 
 #: The file in the run directory.
-SLOTS_FILE = "slots"
+SLOTS_FILE = catalogue.SLOTS.name
 
 #: The capacity of each pool. The layout is fixed, so processes with different limits can share the file.
 MAX_SLOTS = 1 << 20

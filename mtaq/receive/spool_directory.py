@@ -24,8 +24,7 @@ from typing import NamedTuple
 
 from mtaq.config.spool import SpoolOptions
 from mtaq.receive.spool_content import InvalidSpoolFile, LineEndingConverter, SpooledContent, parse_spool_file
-
-CLAIMED_DIRECTORY, DONE_DIRECTORY, LOCK_FILE = ".taken", "done", ".lock"
+from mtaq.storage import catalogue
 
 #: An empty file may have just been created by a writer, so wait before rejecting it.
 EMPTY_WAIT_S = 10.0
@@ -90,7 +89,7 @@ class SpoolDirectory:
         """
         self._options = options
         self._directory = Path(directory)
-        self._claimed_directory = self._directory / CLAIMED_DIRECTORY
+        self._claimed_directory = self._directory / catalogue.SPOOL_CLAIMED
         self._max_bytes = max_bytes
         self._strict = strict
         self._on_rejected = report
@@ -104,7 +103,9 @@ class SpoolDirectory:
         if self._lock_fd is None:
             self._claimed_directory.mkdir(mode=0o700, exist_ok=True)
             lock_fd = os.open(
-                self._claimed_directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600
+                self._claimed_directory / catalogue.SPOOL_LOCK,
+                os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW,
+                0o600,
             )
             try:
                 fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -227,7 +228,7 @@ class SpoolDirectory:
         if self._options.spool_remove:
             claimed_file.path.unlink(missing_ok=True)
         else:
-            done_directory = self._directory / DONE_DIRECTORY
+            done_directory = self._directory / catalogue.SPOOL_DONE
             done_directory.mkdir(exist_ok=True)
             _move_file(claimed_file.path, done_directory, claimed_file.name)
 

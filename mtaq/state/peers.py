@@ -23,6 +23,7 @@ from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, MtaqError
 from mtaq.state.blocking import run_in_thread
 from mtaq.state.engine import read_database_id
+from mtaq.storage import catalogue
 from mtaq.store.content import open_message_store
 from mtaq.telemetry.event_types import CLUSTER_DUPLICATE_ID, CLUSTER_MISMATCH
 from mtaq.telemetry.events import EventLog
@@ -219,7 +220,7 @@ def _parse_announcement(body: bytes) -> Peer | None:
 
 def _find_announcement_directory(settings: Settings) -> Path | None:
     address = parse_addresses(",".join(settings.queues.rabbitmq_address))
-    return address.path / "peers" if isinstance(address, EmbeddedAddress) else None
+    return address.path / catalogue.PEERS if isinstance(address, EmbeddedAddress) else None
 
 
 def _read_announcements(directory: Path) -> Iterator[Peer]:

@@ -10,10 +10,12 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime
 from typing import NamedTuple, Protocol
 
+from mtaq.storage import catalogue
+
 #: Matches mtaq's content and marker objects. Other names belong to scripts and are never garbage-collected.
 is_managed_name = re.compile(r"[0-9a-f]{32}(?:~[0-9a-z~]+)?").fullmatch
 #: Holds the store's identity. In a directory it also distinguishes a store from an empty mount point.
-MARKER_NAME = ".mtaq-store"
+MARKER_NAME = catalogue.STORE_MARKER.name
 
 
 class StoredObject(NamedTuple):

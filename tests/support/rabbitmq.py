@@ -53,7 +53,7 @@ ok = rabbit_auth_backend_internal:set_permissions(<<"guest">>, <<"{vhost}">>, <<
 _DELETE_VHOST_IN_BACKGROUND = 'spawn(rabbit_vhost, delete, [<<"{vhost}">>, <<"test">>]).'
 
 #: The rabbitmqctl commands that tests apply to a virtual host.
-_VHOST_COMMANDS = frozenset(("list_queues", "delete_queue", "set_policy", "clear_policy"))
+_VHOST_COMMANDS = frozenset(("list_queues", "list_exchanges", "delete_queue", "set_policy", "clear_policy"))
 
 #: The prefix of temporary node directories, which lets the next run find abandoned ones.
 TEMPORARY = "mtaq-rabbitmq-"

@@ -28,9 +28,10 @@ from mtaq.broker.rabbitmq.publish import Publisher
 from mtaq.broker.rabbitmq.topology import DELIVERY_LIMIT, Topology
 from mtaq.model.errors import AccessRefused, BrokerError, BrokerUnavailable, UnconfirmedPublish
 from mtaq.model.queue_message import QueueMessage
+from mtaq.storage import catalogue
 
-REGISTRY_QUEUE = "mtaq.queues"
-LOCK_QUEUE = f"{REGISTRY_QUEUE}.lock"
+REGISTRY_QUEUE = catalogue.REGISTRY_QUEUE.name
+LOCK_QUEUE = catalogue.REGISTRY_LOCK_QUEUE.name
 LOCK_TIMEOUT_S = 5.0
 #: How many registrations a reader fetches at once. A quorum queue limits each consumer to 2,000.
 BATCH_SIZE = 1000

@@ -24,6 +24,7 @@ from mtaq.cluster.shares.records import ROSTER_KEY, Holder, PermitPool, Roster, 
 from mtaq.cluster.shares.store import REPORT_INTERVAL_S, RecordChange, ShareStore, Snapshot
 from mtaq.cluster.shares.table import BUCKETS, Share
 from mtaq.localdb.file_locks import RangeLocks
+from mtaq.storage import catalogue
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.tasks import BackgroundTasks
 
@@ -55,7 +56,7 @@ class ShareAgent:
         self._lease = lease
         self._instance = lease.instance
         self._data_directory_id = read_instance_id(data_directory)
-        self._lock_path = run_directory / "delivery-shares.lock"
+        self._lock_path = run_directory / catalogue.DELIVERY_SHARES_LOCK
         self._lock: RangeLocks | None = None  # set while this worker is the agent
         self._managed_limits: dict[str, SharedLimit] = {}
         #: The permits that this instance holds for certain, whether or not its last write was committed.

@@ -15,6 +15,7 @@ from mtaq.cluster.shares.limit import SharedLimit
 from mtaq.cluster.shares.table import Share, ShareTable
 from mtaq.net.counters import TotalsTable, uptime_s
 from mtaq.net.slots import ConnectionSlots
+from mtaq.storage import catalogue
 
 #: How often a waiting message checks whether permits have arrived, and for how long.
 POLL_S = 0.1
@@ -48,7 +49,7 @@ class LocalShares:
     """
 
     def __init__(self, run_directory: Path, slots: ConnectionSlots, daily_counts: TotalsTable) -> None:
-        self.table = ShareTable(run_directory / "delivery-shares")
+        self.table = ShareTable(run_directory / catalogue.DELIVERY_SHARES)
         self.slots = slots
         self.daily_counts = daily_counts
         self.now = uptime_s

@@ -14,6 +14,8 @@ import secrets
 from collections.abc import Callable
 from pathlib import Path
 
+from mtaq.storage import catalogue
+
 SESSION_COOKIE = "mtaq-session"
 SESSION_TTL_S = 12 * 3600
 _KEY_BYTES = 32
@@ -35,7 +37,7 @@ class Sessions:
         except FileExistsError:
             pass
         self._get_fingerprint = credentials
-        self._logout_directory = key_file.with_suffix(".logouts")
+        self._logout_directory = key_file.with_name(catalogue.CONSOLE_LOGOUTS.name)
         self._revoked_session_ids = {path.name for path in self._logout_directory.glob("*-*")}
         self._key = key_file.read_bytes()
         if len(self._key) < _KEY_BYTES:

@@ -16,6 +16,7 @@ from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.flow import count_delayed_messages
 from mtaq.diagnostics.health.metrics import build_gauges
 from mtaq.net.run_directory import find_supervisors
+from mtaq.storage import catalogue
 from mtaq.telemetry import metrics
 from mtaq.telemetry.metrics import ComputedGauge
 
@@ -47,7 +48,10 @@ def collect_metrics(state: ConsoleState, health: HealthMonitor, now: int) -> Ite
 
 def list_metrics_directories(run_directory: Path) -> list[str]:
     """Return the metrics directories of the local processes."""
-    return [str(run_directory / f"metrics-{supervisor.name}") for supervisor in find_supervisors(run_directory)]
+    return [
+        str(run_directory / catalogue.METRICS.name.format(supervisor=supervisor.name))
+        for supervisor in find_supervisors(run_directory)
+    ]
 
 
 router = APIRouter()

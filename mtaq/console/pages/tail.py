@@ -16,6 +16,7 @@ from mtaq.console.pages.view import link, redirect_to, render_page
 from mtaq.console.proxy import public_path
 from mtaq.console.schemas import Headline
 from mtaq.model.times import utc_now
+from mtaq.storage import catalogue
 from mtaq.telemetry.query import QueryError, parse_query
 
 router = APIRouter()
@@ -32,7 +33,7 @@ async def tail(request: Request, query: str = "", kept: str = "") -> Response:
     except QueryError as error:
         return render_query_error(request, frame, "tail", query, error)
     normalized_query = str(parsed_query)
-    history_directory = Path(request.app.state.console.settings_now.process.data_directory) / "history"
+    history_directory = Path(request.app.state.console.settings_now.process.data_directory) / catalogue.HISTORY
     recent_events = await asyncio.to_thread(read_recent_events, history_directory, parsed_query, viewer.get().domains)
     headline = Headline(
         text=f"Following {normalized_query}" if normalized_query else "Following all events", more="Newest first."

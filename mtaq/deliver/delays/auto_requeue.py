@@ -23,6 +23,7 @@ from mtaq.localdb.file_locks import open_private
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import ScanCounts
 from mtaq.net.counters import uptime_s
+from mtaq.storage import catalogue
 from mtaq.telemetry.event_types import DELIVERY_NOT_SWEPT, DELIVERY_SWEPT
 from mtaq.telemetry.events import EventLog
 
@@ -33,14 +34,13 @@ POLL_S = 0.25
 #: The cooldown is this multiple of the last sweep's duration, with a minimum.
 COOLDOWN_FACTOR, MIN_COOLDOWN_S = 5.0, 2.0
 RETRY_S = 10.0
-LOCK_FILE = "sweep.lock"
 
 
 class SweepLock:
     """An instance-wide sweep lock, released by the kernel if its holder dies."""
 
     def __init__(self, run_directory: Path) -> None:
-        self._path = run_directory / LOCK_FILE
+        self._path = run_directory / catalogue.SWEEP_LOCK
 
     @contextlib.asynccontextmanager
     async def acquire(self, on_wait: Callable[[], None] = lambda: None) -> AsyncIterator[SweepRecord]:

@@ -8,13 +8,14 @@ from pathlib import Path
 from mtaq.cluster.shares.local import LocalShares
 from mtaq.net.counters import CountTable, RateTable, TotalsTable, uptime_s
 from mtaq.net.run_directory import WorkerNumbers
+from mtaq.storage import catalogue
 
 #: One minute plus a margin for network jitter, so that limits also hold in any 60 seconds as seen by the receiver.
 MINUTE_S = 61.0
 
 _WORKER_COUNT_TTL_S = 1.0
 #: The file that is created last.
-_VOLUMES_FILE = "delivery-volumes"
+_VOLUMES_FILE = catalogue.DELIVERY_VOLUMES
 
 
 class DeliveryCounters:
@@ -33,9 +34,11 @@ class DeliveryCounters:
         self._workers = WorkerNumbers(run_directory, "deliver")
         self._process_count = self._min_processes = min_processes
         self._counted_at = -math.inf
-        self.daily_counts = TotalsTable(data_directory / "warm-up-counts", legacy_path=run_directory / "delivery-days")
-        self.rates = RateTable(run_directory / "delivery-rates")
-        self.reservations = RateTable(run_directory / "delivery-lines")
+        self.daily_counts = TotalsTable(
+            data_directory / catalogue.WARM_UP_COUNTS, legacy_path=run_directory / catalogue.LEGACY_WARM_UP_COUNTS
+        )
+        self.rates = RateTable(run_directory / catalogue.DELIVERY_RATES)
+        self.reservations = RateTable(run_directory / catalogue.DELIVERY_RESERVATIONS)
         self.volumes = CountTable(run_directory / _VOLUMES_FILE, window_s=MINUTE_S)
         self.shares: LocalShares | None = None
         self.now = uptime_s

@@ -33,6 +33,7 @@ from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
 from mtaq.reports.counts import count_by_domain
 from mtaq.reports.tlsrpt_compose import PolicyCount, Submitter, compose_mail, compose_report, parse_destinations
+from mtaq.storage import catalogue
 from mtaq.telemetry.event_types import TLS_REPORT_HELD, TLS_REPORTED
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.history import EventDetail
@@ -136,7 +137,7 @@ class TlsReporter:
         ]
         if not due_days:
             return
-        with _try_lock(self._directory / "lock") as has_lock:
+        with _try_lock(self._directory / catalogue.TLS_REPORTS_LOCK) as has_lock:
             may_send = has_lock and self.may_send()
             for day in due_days if has_lock else ():
                 await self._publish_day(day, may_send=may_send)
@@ -150,7 +151,7 @@ class TlsReporter:
 
     async def _publish_day(self, day: date, *, may_send: bool) -> None:
         files = sorted(self._directory.glob(f"{day}.*.json"))
-        progress_path = self._directory / f"{day}.sent"
+        progress_path = self._directory / catalogue.TLS_REPORTS_SENT.name.format(day=day)
         counts = await asyncio.to_thread(read_counts, files)
         sent_keys = set(progress_path.read_text("utf-8").split("\n")) if progress_path.exists() else set()
         is_incomplete = not may_send

@@ -19,6 +19,7 @@ from typing import Any
 from mtaq.deliver.tls.session import AppliedPolicy, ResultType, TlsSession
 from mtaq.model.dns import DnsLookup, DnsQuery, DnsStatus
 from mtaq.reports.tlsrpt_compose import MAX_TEXT_CHARS, FailureDetail, PolicyCount, parse_destinations
+from mtaq.storage import catalogue
 from mtaq.telemetry.metrics import counter
 
 _FORMAT_VERSION = 1
@@ -151,7 +152,7 @@ class TlsSessionCounter:
         )
 
     def _get_path(self, day: date) -> Path:
-        return self._directory / f"{day.isoformat()}.{self._process_name}.json"
+        return self._directory / catalogue.TLS_SESSION_COUNTS.name.format(day=day, process=self._process_name)
 
 
 def read_counts(paths: Iterable[Path]) -> SessionCounts:
