@@ -296,12 +296,12 @@ STORED_CONTENT = StoredFile(
 SPOOL_CLAIMED = StoredFile(".taken", "Claimed files", "See its files", parent=Location.SPOOL, format=_DIRECTORY)
 SPOOL_LOCK = StoredFile(".lock", "Held by the spool's reader", "Empty", parent=SPOOL_CLAIMED, format=_LOCK)
 SPOOL_CLAIMED_FILE = StoredFile(
-    "{id}.{file}", "A message that is being queued", "Until it is queued", parent=SPOOL_CLAIMED, format="MIME",
-    personal_data=_MESSAGES)
+    "{id}.{file}", "A message that is being queued", "Until the broker confirms", parent=SPOOL_CLAIMED, format="MIME",
+    personal_data="Messages that are being queued")
 SPOOL_DONE = StoredFile("done", "Accepted files", "See its files", parent=Location.SPOOL, format=_DIRECTORY)
 SPOOL_DONE_FILE = StoredFile(
     "{file}", "An accepted message, if `spool-remove` is false", _UNTIL_DELETED, parent=SPOOL_DONE, format="MIME",
-    personal_data=_MESSAGES)
+    personal_data="Rejected messages, and accepted ones if `spool-remove` is false")
 SPOOL_FILE = replace(SPOOL_DONE_FILE, content="A new message, or a rejected one", parent=Location.SPOOL)
 SPOOL_FAILED_FILE = replace(
     SPOOL_DONE_FILE, content="A rejected message and the reason", parent=Location.FAILED_SPOOL, suffixes=(".reason",))

@@ -23,7 +23,7 @@ from tests.support.sources import SOURCES, parse_file
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted({*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")})
-GENERATED = {"cli.md", "configuration.md", "events.md", "message-json.md", "standards.md"}
+GENERATED = {"cli.md", "configuration.md", "events.md", "message-json.md", "standards.md", "storage.md"}
 WRITTEN = [page for page in PAGES if page.name not in GENERATED]
 GUIDES = [page for page in WRITTEN if page.parent.name == "guide" or page.name == "README.md"]
 DIRECTORIES = ("mtaq/", "scripts/", "tests/", "docs/", "docker/", "requirements/")
@@ -196,7 +196,16 @@ def test_documented_log_events_and_fields_exist(page: Path) -> None:
 
 
 #: File and queue names that look like Python names.
-NOT_NAMES = {"mtaq.conf", "mtaq.conf.example", "mtaq.cluster", "mtaq.trial", "mtaq.queues", "mtaq.queues.lock"}
+NOT_NAMES = {
+    "mtaq.db",
+    "mtaq.feedback.db",
+    "mtaq.conf",
+    "mtaq.conf.example",
+    "mtaq.cluster",
+    "mtaq.trial",
+    "mtaq.queues",
+    "mtaq.queues.lock",
+}
 #: Queue names and other identifiers that look like events.
 NOT_EVENTS = {"outbox.urgent", "message.envelope", "message.recipient", "message.content", "message.queue",
               "message.text", "message.html", "message.attachments",
