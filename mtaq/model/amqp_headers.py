@@ -206,8 +206,9 @@ ARRIVED_HEADER: Final = IntHeader(
     "When the message entered mtaq, in Unix milliseconds, unless its copy ID has that time")
 CANCELLED_HEADER: Final = CancellationHeader(
     "cancelled-by", _WAITS - {IMPORT}, "The cancellation that found the message in the outbox, and whether to bounce")
-REQUEUE_HEADER: Final = FlagHeader("forward", _MOVES | {REROUTE}, "Attempt now, regardless of `nextattempt`")
-OUTCOME_HEADER: Final = TextHeader("outcome", _MOVES, "On a result: `delivered`, `deferred` or `failed`")
+REQUEUE_HEADER: Final = FlagHeader("forward", _WAITS - {DELAY}, "Ignore `nextattempt` until the next attempt")
+OUTCOME_HEADER: Final = TextHeader(
+    "outcome", _MOVES | {SCRIPT_ERROR, SCRIPT_WAIT}, "On a result: `delivered`, `deferred` or `failed`")
 
 DEAD_REASON_HEADER: Final = TextHeader("reason", _MOVES - {REQUEUE}, "Why the message was dead-lettered")
 DEAD_QUEUE_HEADER: Final = TextHeader("queue", _MOVES - {REQUEUE}, "The queue from which a script dead-lettered it")

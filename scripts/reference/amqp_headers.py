@@ -15,6 +15,7 @@ Scripts can rely only on the headers in the [message reference](../reference/mes
 
 To add a header, add it to that module with the transitions that it must survive, and run `scripts/generate`.
 During a rolling upgrade, the older release treats it as a publisher's own header.
+`tests/unit/model/test_recorded_messages.py` replays messages that earlier releases queued.
 """
 
 _TAIL = """
