@@ -17,9 +17,10 @@ from tests.support import postgresql as postgres
 from tests.support.directories import public_directory
 from tests.support.programs import has_program
 from tests.support.rabbitmq import PACKAGE, RabbitNode, is_installed, running_node
+from tests.support.selection import is_default
 from tests.support.waiting import MAX_WAIT_S
 
-pytest_plugins = ["tests.support.workers"]
+pytest_plugins = ["tests.support.selection", "tests.support.workers"]
 
 LONG = bool(os.environ.get("LONG"))
 
@@ -90,16 +91,15 @@ def source_matches(module: Path, pattern: re.Pattern[str]) -> bool:
     return pattern.search(module.read_text()) is not None
 
 
+@pytest.hookimpl(trylast=True)  # after the markers of tests.support.selection
 def pytest_itemcollected(item: pytest.Function) -> None:
-    """Add the markers that follow from a test's directory, fixtures and imports."""
+    """Add the markers that follow from a test's fixtures and imports."""
     path = item.nodeid.removeprefix("tests/")
     needs = set(item.fixturenames)
     if hasattr(item, "callspec") and path.startswith(("integration/", "faults/")):
         needs |= {value for value in item.callspec.params.values() if isinstance(value, str)}
     for name in needs & FIXTURE_MARKERS.keys():
         item.add_marker(FIXTURE_MARKERS[name])
-    if path.startswith("integration/"):
-        item.add_marker("slow")
     if source_matches(item.path, USES_AMQP):
         item.add_marker("both_brokers")
     limit_duration(item)
@@ -107,10 +107,9 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 
 def limit_duration(item: pytest.Item) -> None:
     """Set the test's timeout, unless pyproject.toml's applies."""
-    markers = {marker.name for marker in item.iter_markers()}
     if LONG:
         item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S), append=False)
-    elif markers.isdisjoint({"rabbitmq", "peers", "extended"}):
+    elif is_default(item):
         item.add_marker(pytest.mark.timeout(TIMEOUT_S))
 
 

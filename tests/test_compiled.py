@@ -61,7 +61,7 @@ class Record:
 """
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_no_module_has_constructs_that_mypyc_miscompiles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     example = tmp_path / "traps.py"

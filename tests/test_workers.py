@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.instance import ROOT
 
 PASSING = """
@@ -40,6 +42,7 @@ def run_pytest(directory: Path, failing: str) -> subprocess.CompletedProcess[str
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
 
 
+@pytest.mark.slow
 def test_parallel_test_runner_reports_results_output_and_warnings(tmp_path: Path) -> None:
     result = run_pytest(tmp_path, "def test_fails():\n print('clue' * 2)\n assert False")
     assert result.returncode == 1
@@ -48,12 +51,14 @@ def test_parallel_test_runner_reports_results_output_and_warnings(tmp_path: Path
     assert (tmp_path / "stopped").exists()
 
 
+@pytest.mark.slow
 def test_crashed_pytest_worker_fails_the_test_run(tmp_path: Path) -> None:
     result = run_pytest(tmp_path, "import os\ndef test_crashes(): os.kill(os.getpid(), 9)")
     assert result.returncode == 1
     assert "test_crashes" in result.stdout
 
 
+@pytest.mark.slow
 def test_starts_first_marker_runs_a_test_in_parallel_with_its_file(tmp_path: Path) -> None:
     result = run_pytest(tmp_path, WAITING_FOR_ITS_FILE)
     assert "3 passed, 1 skipped" in result.stdout

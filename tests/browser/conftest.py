@@ -14,11 +14,10 @@ from tests.support.waiting import MAX_WAIT_S
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark every test in this directory as slow and as needing Chromium."""
+    """Mark every test in this directory as needing Chromium."""
     here = str(Path(__file__).parent)
     for item in items:
         if str(item.path).startswith(here):
-            item.add_marker(pytest.mark.slow)
             item.add_marker(pytest.mark.peers)
             item.add_marker(pytest.mark.skipif(not can_browse(), reason="needs chromium"))
 

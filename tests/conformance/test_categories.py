@@ -9,6 +9,8 @@ import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+import pytest
+
 from mtaq.reports import parse_report
 from mtaq.reports.categories import categorize_reply
 from tests.conformance.vectors import cases, home
@@ -76,6 +78,7 @@ def diagnostics(case: dict[str, Any]) -> Iterator[Diagnostic]:
                 yield Diagnostic(verdict["reason"], int(code[1]), status and status[1], text)
 
 
+@pytest.mark.slow
 def test_bounce_categories_agree_with_sisimai_library_except_for_known_differences() -> None:
     replies = [(case["file"].rpartition("/")[2], one) for case in cases("reports/sisimai") for one in diagnostics(case)]
     assert len(replies) > 130

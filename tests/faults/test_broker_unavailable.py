@@ -12,7 +12,7 @@ from tests.support.instance import Relay, wait_until
 from tests.support.rabbitmq import RabbitNode, running_node
 from tests.support.raw_smtp import RawSmtpClient
 
-pytestmark = [pytest.mark.faults, pytest.mark.slow, pytest.mark.rabbitmq]
+pytestmark = [pytest.mark.faults, pytest.mark.rabbitmq]
 
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 

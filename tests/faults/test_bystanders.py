@@ -27,7 +27,7 @@ from tests.support.dns_thread import running_dns
 from tests.support.instance import ROOT, Relay, free_port, wait_until
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = [pytest.mark.faults, pytest.mark.extended]
+pytestmark = pytest.mark.faults
 
 FIRST_SEED = int(os.environ.get("BYSTANDER_SEED", "1"))
 #: Each batch has its own relay.

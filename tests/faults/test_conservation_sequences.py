@@ -33,7 +33,7 @@ from tests.support.instance import ROOT, Relay, free_port, wait_until
 from tests.support.ledger import ReceivingServer, Submission
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = [pytest.mark.faults, pytest.mark.extended]
+pytestmark = pytest.mark.faults
 
 SEED = int(os.environ.get("CONSERVATION_SEED", "1"))
 #: Each batch has its own relay, and runs its sequences one after another.

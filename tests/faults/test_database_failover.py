@@ -17,7 +17,7 @@ from tests.support.postgresql import running_server
 from tests.support.queues import unique_name
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = [pytest.mark.faults, pytest.mark.slow]
+pytestmark = pytest.mark.faults
 
 
 async def wait_for(condition, what):

@@ -28,7 +28,7 @@ BURST = 6
 THROTTLE_PER_MINUTE = 300
 OLD_RELEASES = ["bb223a8", "a1fa9b2f"]
 
-pytestmark = [pytest.mark.faults, pytest.mark.slow, pytest.mark.rabbitmq, pytest.mark.peers("ip")]
+pytestmark = [pytest.mark.faults, pytest.mark.rabbitmq, pytest.mark.peers("ip")]
 
 
 class Traffic:

@@ -25,7 +25,6 @@ from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [
     pytest.mark.faults,
-    pytest.mark.slow,
     pytest.mark.rabbitmq,
     pytest.mark.skipif(not is_installed(), reason=f"install {PACKAGE} (Debian package) to run this"),
 ]

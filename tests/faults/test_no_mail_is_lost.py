@@ -50,7 +50,7 @@ SLOW_S = 1.5
 #: For cases whose kills the other RabbitMQ tests here repeat.
 LONG_RABBITMQ = [pytest.mark.rabbitmq, pytest.mark.long]
 
-pytestmark = [pytest.mark.faults, pytest.mark.slow]
+pytestmark = pytest.mark.faults
 
 
 class Scenario:

@@ -45,7 +45,6 @@ RECOVERY_S = 300
 
 pytestmark = [
     pytest.mark.faults,
-    pytest.mark.slow,
     pytest.mark.rabbitmq,
 ]
 

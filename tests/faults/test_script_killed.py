@@ -22,7 +22,7 @@ from tests.support.load import Load
 from tests.support.script_queues import ScriptQueues, mail, script_queues, start_example_consumer
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = [pytest.mark.faults, pytest.mark.slow]
+pytestmark = pytest.mark.faults
 
 SCRIPT = """
 import sys, time

@@ -230,7 +230,7 @@ async def test_scripted_smtp_session_gets_expected_replies_after_starttls(
         await run_dialog(path, transport)
 
 
-@pytest.mark.extended
+@pytest.mark.integration
 @pytest.mark.parametrize("path", TLS_DIALOGS, ids=lambda path: path.stem)
 async def test_scripted_smtp_session_gets_expected_replies_with_implicit_tls(
     path: Path, authority: tuple[Path, ssl.SSLContext], tmp_path: Path
@@ -240,7 +240,7 @@ async def test_scripted_smtp_session_gets_expected_replies_with_implicit_tls(
         await run_dialog(path, transport)
 
 
-@pytest.mark.extended
+@pytest.mark.integration
 @pytest.mark.parametrize("header", HEADERS.values(), ids=HEADERS)
 @pytest.mark.parametrize("path", PLAIN_DIALOGS, ids=lambda path: path.stem)
 async def test_scripted_smtp_session_gets_expected_replies_behind_proxy_protocol(
@@ -251,7 +251,7 @@ async def test_scripted_smtp_session_gets_expected_replies_behind_proxy_protocol
         await run_dialog(path, transport)
 
 
-@pytest.mark.extended
+@pytest.mark.integration
 @pytest.mark.parametrize("header", HEADERS.values(), ids=HEADERS)
 @pytest.mark.parametrize("path", TLS_DIALOGS, ids=lambda path: path.stem)
 async def test_scripted_smtp_session_gets_expected_replies_behind_proxy_protocol_with_implicit_tls(

@@ -157,6 +157,7 @@ def decode_words(data):
     return b"".join(text for text, _ in email.header.decode_header(data.decode()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("encode", "decode"),
     [

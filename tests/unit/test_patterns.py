@@ -5,6 +5,8 @@ import subprocess
 import sys
 from re import _constants, _parser
 
+import pytest
+
 _REPEATS = {_constants.MAX_REPEAT, _constants.MIN_REPEAT, _constants.POSSESSIVE_REPEAT}
 _LOOKS = {_constants.ASSERT, _constants.ASSERT_NOT}
 
@@ -68,6 +70,7 @@ def test_checker_detects_buggy_possessive_repeats():
     assert not is_misread(_parser.parse(r"(?>(?:ab?c)*)"))
 
 
+@pytest.mark.slow
 def test_no_pattern_triggers_possessive_repeat_bug_in_older_python():
     """Use an atomic group around an ordinary repeat instead."""
     found = patterns()

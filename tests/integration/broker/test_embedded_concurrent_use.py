@@ -13,8 +13,6 @@ from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.queue_message import QueueMessage, QueueSpec
 from tests.support.embedded_script import SIZE, WAYS
 
-pytestmark = pytest.mark.extended
-
 PROJECT = Path(__file__).parents[3]
 
 

@@ -308,7 +308,6 @@ async def test_repeated_scans_of_long_queue_see_same_order(broker: Broker, monke
     assert scans[0] == scans[1] == scans[2]
 
 
-@pytest.mark.slow
 async def test_queue_scan_releases_selected_messages_from_large_delayed_backlog(
     broker: Broker, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -17,7 +17,7 @@ from tests.support import rabbitmq_server
 from tests.support.queues import publish_all, unique_name
 from tests.support.rabbitmq import RabbitNode
 
-pytestmark = [pytest.mark.slow, pytest.mark.rabbitmq]
+pytestmark = pytest.mark.rabbitmq
 
 SETTING = "deprecated_features.permit.transient_nonexcl_queues = false\n"
 

@@ -16,7 +16,6 @@ from tests.unit.receive.fakes import event_log
 SERVER = best_server()
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.rabbitmq,
     pytest.mark.skipif(
         SERVER is None or not SERVER.is_at_least(4, 0), reason="needs RabbitMQ 4, which ./scripts/test fetches"

@@ -109,7 +109,6 @@ async def publish_without_ids(address, recipients):
             await channel.basic_publish(json.dumps(body).encode(), routing_key="outbox")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "setup", ["embedded", pytest.param("cluster", marks=[pytest.mark.rabbitmq, pytest.mark.peers])]
 )
@@ -164,7 +163,6 @@ def test_cancel_command_stops_every_message_it_reports_during_running_campaign(s
         assert {name: message["copy-id"] for name, message in reported.items()}.items() <= failed.items()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def test_cancel_warns_about_uncounted_mail_only_while_script_holds_a_message(backend, tmp_path, request):
     """The script has published one copy, which was delivered, and publishes another after the cancellation."""

@@ -26,8 +26,6 @@ from mtaq.state.rules.dkim import generate
 from mtaq.state.suppression_store import SuppressionStore
 from mtaq.state.values import parse_future_time
 
-pytestmark = pytest.mark.extended
-
 Mtaq = Callable[..., tuple[int, str, str]]
 
 

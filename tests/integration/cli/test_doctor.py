@@ -189,7 +189,6 @@ def managed() -> Iterator[tuple[RabbitNode, str]]:
 
 
 @pytest.mark.rabbitmq
-@pytest.mark.slow
 @pytest.mark.starts_first
 def test_doctor_reports_rabbitmq_policies_that_can_delete_mail(
     tmp_path: Path, managed: tuple[RabbitNode, str], dns: DnsServer

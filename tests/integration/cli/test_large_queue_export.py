@@ -24,8 +24,6 @@ from tests.support.instance import ROOT
 from tests.support.queues import queue_message, unique_name
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = pytest.mark.extended
-
 LONG = bool(os.environ.get("LONG"))
 FEW, MANY, SIZE_BYTES = (20_000, 1_000_000, 10) if LONG else (8_000, 24_000, 5_000)
 BATCH_SIZE = 5_000
@@ -72,7 +70,6 @@ def export(configuration: Path, queue: str, file: Path) -> int:
     return peak_bytes
 
 
-@pytest.mark.slow
 async def test_queue_export_keeps_order_and_uses_constant_memory(
     address: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

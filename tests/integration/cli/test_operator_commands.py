@@ -19,8 +19,6 @@ from tests.support.instance import Relay, Sink, wait_until
 from tests.support.queues import unique_name
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
-
 
 class RelayCli:
     """A relay that delivers to a sink, with helpers that run ``mtaq`` commands against it."""

@@ -20,8 +20,6 @@ from mtaq.state.database import Database
 from tests.integration.runtime.test_ports_and_users import world_readable_python
 from tests.support.queues import MAX_WAIT_S, unique_name
 
-pytestmark = pytest.mark.extended
-
 PROJECT = Path(__file__).parents[3]
 
 Mtaq = Callable[..., tuple[int, str, str]]

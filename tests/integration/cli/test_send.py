@@ -33,8 +33,6 @@ from tests.support.instance import Relay, free_port, wait_until
 from tests.support.raw_smtp import RawSmtpClient
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = pytest.mark.extended
-
 MESSAGE = (
     b"Date: d\nFrom: f@x.test\nMessage-ID: m\nTo: to@x.test\nBcc: Secret <bcc@x.test>\nSubject: test\n\n.dot\n.\nrest\n"
 )

@@ -20,8 +20,6 @@ from tests.support.queues import Inbox
 from tests.support.script_queues import start_example_consumer
 from tests.support.waiting import MAX_WAIT_S, until
 
-pytestmark = pytest.mark.slow
-
 BODY = (b"caf\xe9 " * 15 + b"\r\n") * 55_000
 CONTENT = b"From: ann@example.org\r\nX-MQ-Tag: secret\r\nSubject: Large\r\n\r\n" + BODY
 

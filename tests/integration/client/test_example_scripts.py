@@ -24,8 +24,6 @@ from tests.support.queues import Inbox
 from tests.support.script_queues import PROJECT, ScriptQueues, mail, script_queues
 from tests.support.waiting import MAX_WAIT_S, until
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture(params=["embedded", "rabbitmq"])
 async def relay(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[ScriptQueues]:

@@ -31,8 +31,6 @@ from tests.support.queues import Inbox
 from tests.support.script_queues import ScriptQueues, mail, script_queues
 from tests.support.waiting import MAX_WAIT_S, until
 
-pytestmark = pytest.mark.extended
-
 MESSAGE_COUNT = 300
 
 

@@ -18,8 +18,6 @@ from tests.support.queues import Inbox
 from tests.support.script_queues import PROJECT, mail, script_queues
 from tests.support.waiting import MAX_WAIT_S, until
 
-pytestmark = pytest.mark.slow
-
 HEADER = """
 import asyncio, os, sys, time
 from mtaq.client import connect, sync
@@ -139,7 +137,6 @@ def ids(messages):
     return [orjson.loads(message.body)["message-id"] for message in messages]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "style"),
     [

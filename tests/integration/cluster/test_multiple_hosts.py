@@ -34,7 +34,7 @@ QUOTA = 4
 WARM_UP_CAP = 5
 DAY_S = 86400
 
-pytestmark = [pytest.mark.slow, pytest.mark.peers("pgbouncer", "ip")]
+pytestmark = pytest.mark.peers("pgbouncer", "ip")
 
 
 @pytest.fixture(scope="module")

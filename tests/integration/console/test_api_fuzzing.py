@@ -6,13 +6,10 @@ import os
 import urllib.request
 from pathlib import Path
 
-import pytest
 from hypothesis import HealthCheck, given, settings
 
 from tests.support.console import console_stack
 from tests.support.instance import Relay, free_port, wait_until
-
-pytestmark = pytest.mark.extended
 
 #: Streaming endpoints, which never finish.
 STREAMS = "/(live|tail)$"

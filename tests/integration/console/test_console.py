@@ -16,8 +16,6 @@ import pytest
 
 from tests.support.instance import Relay, Sink, free_port, wait_until
 
-pytestmark = pytest.mark.extended
-
 
 class RelayWithConsole(Relay):
     """A relay with a web console."""

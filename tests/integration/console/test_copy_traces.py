@@ -13,8 +13,6 @@ from tests.integration.console.test_message_status import Operator
 from tests.support.console import console_stack
 from tests.support.instance import wait_until
 
-pytestmark = pytest.mark.slow
-
 FAILING = "old@clinic.example"
 MEMBERS = ["ann@example.com", "ann@example.com", FAILING, "carl@example.com"]
 

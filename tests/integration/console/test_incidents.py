@@ -32,8 +32,6 @@ from tests.support.instance import ROOT, Program, Relay, Sink, free_port, wait_u
 from tests.support.rabbitmq import managed_node, running_node
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
-
 MESSAGES = 20
 ZONES: dict[str, Any] = {"relay.test": {"A": ["127.0.0.1"]}, "mx.test": {"A": ["127.0.0.1"]}}
 

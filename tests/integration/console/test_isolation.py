@@ -12,8 +12,6 @@ from tests.support.console import ConsoleStack, console_stack
 from tests.support.instance import wait_until
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = pytest.mark.extended
-
 MAIL = {"envelope": "ada@example.org", "recipient": "order@example.com", "mime": "Subject: hi\r\n\r\nhi\r\n"}
 
 

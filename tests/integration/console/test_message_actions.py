@@ -14,8 +14,6 @@ import pytest
 from tests.support.console import SCRIPT, ConsoleStack, console_stack
 from tests.support.instance import wait_until
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture(scope="module", params=["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def relay(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleStack]:

@@ -27,8 +27,6 @@ from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueMessage
 from tests.support.console import ConsoleStack, console_stack
 from tests.support.instance import ROOT, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
-
 TOMORROW = (datetime.now(UTC) + timedelta(days=1)).strftime("%Y-%m-%d %H:%M:%S")
 OUTCOMES = {
     "delivered": "delivered", "failed": "failed", "suppressed": "failed", "cancelled": "failed", "purged": "failed",

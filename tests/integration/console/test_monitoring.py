@@ -13,8 +13,6 @@ import pytest
 from tests.support.console import ConsoleStack, console_stack
 from tests.support.instance import wait_until
 
-pytestmark = pytest.mark.extended
-
 SITE = "mx1.example.com"
 
 

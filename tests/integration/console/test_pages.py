@@ -12,8 +12,6 @@ import pytest
 from tests.support.console import ConsoleStack, console_stack
 from tests.support.instance import wait_until
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture(scope="module")
 def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleStack]:

@@ -6,12 +6,9 @@ import contextlib
 import socket
 
 import httpx
-import pytest
 
 from tests.support.instance import Relay, free_port, wait_until
 from tests.support.waiting import MAX_WAIT_S
-
-pytestmark = pytest.mark.slow
 
 MAIL = {"envelope": "ada@example.org", "recipient": "bob@example.com", "mime": "Subject: x\r\n\r\nx\r\n"}
 

@@ -19,8 +19,6 @@ from mtaq.client.sync import connect
 from tests.support.instance import ROOT, Relay, free_port, wait_until
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = pytest.mark.slow
-
 ADDRESS = "bounces@feedback.example.org"
 REPLIES = {
     "unknown": "550 5.1.1 no such user",

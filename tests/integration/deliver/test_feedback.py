@@ -38,8 +38,6 @@ from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
 from tests.support.untrusted_client import UNTRUSTED_IP, untrusted_client
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = pytest.mark.slow
-
 RECIPE = section("feedback.md", "Setup in Docker")
 ADDRESS = "bounces@feedback.example.org"
 #: The container's port for reports from the Internet.
@@ -451,7 +449,6 @@ def dns_port():
         yield server.port
 
 
-@pytest.mark.extended
 def test_guide_docker_recipe_handles_unsubscribe_complaint_and_bounce_of_stored_mail(tmp_path, dns_port):
     """The proxy does not run: the test sends its requests to the proxy's target."""
     override = tmp_path / "docker-compose.override.yml"

@@ -15,8 +15,6 @@ from tests.support.dns_server import DnsServer
 from tests.support.instance import Relay, Sink
 from tests.support.rabbitmq import RabbitNode
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
-
 MESSAGE = {"envelope": "ada@example.org", "mime": "Subject: hello\r\n\r\nhello\r\n", "order-id": "A-1001"}
 QUEUES = ("results", "success", "failure", "retry")
 

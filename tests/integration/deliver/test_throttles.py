@@ -31,8 +31,6 @@ from tests.support.delivery_worker import DeliveryProcess
 from tests.support.fake_mx import FakeMx, Mail, Script
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
-
 NOW = datetime(2026, 1, 2, tzinfo=UTC)
 PROCESSES = 4
 LONG = bool(os.environ.get("LONG"))

@@ -210,7 +210,6 @@ def _consume_into(by_name: Mapping[str, list[dict[str, Any]]], consumer: Any) ->
         by_name[message["recipient"].partition("@")[0]].append(dict(message))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_x_mq_header_takes_effect_and_is_removed_before_delivery(name: str, observed: Observations) -> None:
     assert CASES[name][1](observed)

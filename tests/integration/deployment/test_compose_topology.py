@@ -262,7 +262,6 @@ def test_console_shows_content_of_mail_delivered_in_trial_mode_and_of_queued_lar
     assert "Trial mode" in page
 
 
-@pytest.mark.extended
 def test_upgrade_merges_old_receive_volume_into_shared_volume_once(tmp_path: Path) -> None:
     """Nothing is lost, and in a conflict the rule that was in effect wins."""
     project = Project(tmp_path)

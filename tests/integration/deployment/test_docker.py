@@ -302,7 +302,6 @@ def run_step(command: str, scratch: Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.long
 def test_dockerfile_build_steps_produce_working_compiled_install(scratch: Path) -> None:
     build = instructions()[0]

@@ -157,7 +157,6 @@ patiently python3 -c "import socket; assert socket.create_connection(('127.0.0.1
 
 
 @pytest.mark.peers("unshare", "man")
-@pytest.mark.slow
 def test_install_guide_commands_produce_relay_that_delivers_mail(tmp_path: Path) -> None:
     """The commands run as root, on an overlay of this system and in a private network namespace."""
     if os.geteuid() != 0 or subprocess.run(["unshare", "-mn", "true"], check=False, capture_output=True).returncode:

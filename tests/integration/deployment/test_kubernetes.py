@@ -104,7 +104,6 @@ def test_kubernetes_consumer_script_matches_docker_compose_version():
     assert len({"\n".join(map(ast.unparse, ast.parse(path.read_text()).body[1:])) for path in paths}) == 1
 
 
-@pytest.mark.slow
 def test_kubernetes_pods_relay_large_message_through_shared_store(tmp_path, rabbitmq, postgresql, bucket):
     sink = Sink(tmp_path)
     secrets = {

@@ -8,15 +8,12 @@ import json
 import re
 from dataclasses import replace
 
-import pytest
 from reference.schema import CATEGORIES
 
 from mtaq.receive.properties import HEADER_SPECS
 from tests.support.delivery import NAMES, DeliveryHarness, options
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.guide import blocks, section
-
-pytestmark = pytest.mark.extended
 
 DSN_SECTION = section("delivery.md", "Bounces and DSNs")
 CATEGORY_SECTION = section("delivery.md", "Bounce categories")

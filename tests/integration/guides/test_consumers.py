@@ -18,8 +18,6 @@ from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.queue_message import INBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = pytest.mark.extended
-
 PROJECT = Path(__file__).parents[3]
 GUIDE = (PROJECT / "docs/guide/consumers.md").read_text("utf-8")
 BLOCKS = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)

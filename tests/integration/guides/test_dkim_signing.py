@@ -29,7 +29,7 @@ TEXT = (ROOT / "docs/guide/dkim-signing.md").read_text("utf-8")
 EXAMPLES = re.findall(r"^```sh\n(.*?)^```$(?:\n\n```text\n(.*?)^```$)?", TEXT, re.MULTILINE | re.DOTALL)
 [PROGRAM] = re.findall(r"^```python\n(.*?)^```$", TEXT, re.MULTILINE | re.DOTALL)
 
-pytestmark = [pytest.mark.slow, pytest.mark.peers, pytest.mark.extended]
+pytestmark = pytest.mark.peers
 
 
 class Shell:

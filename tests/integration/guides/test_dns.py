@@ -28,7 +28,6 @@ INSECURE = "mx IN A 127.0.0.8\n"
 pytestmark = [
     pytest.mark.peers,
     pytest.mark.skipif(PROGRAM is None, reason="install unbound (Debian package) to run this"),
-    pytest.mark.extended,
 ]
 
 

@@ -28,8 +28,6 @@ from tests.support.providers import ProviderSink, TokenServer
 from tests.support.rabbitmq import RabbitNode
 from tests.support.untrusted_client import untrusted_client
 
-pytestmark = pytest.mark.extended
-
 ROOT = Path(__file__).resolve().parents[3]
 LONG = bool(os.environ.get("LONG"))
 TEXT = (ROOT / "docs" / "guide" / "recipes.md").read_text(encoding="utf-8")

@@ -18,8 +18,6 @@ from tests.support.guide import GUIDES, blocks
 from tests.support.instance import ROOT, Relay, Sink, wait_until
 from tests.support.untrusted_client import untrusted_client
 
-pytestmark = pytest.mark.extended
-
 GUIDE = (GUIDES / "replies.md").read_text("utf-8")
 
 
@@ -34,7 +32,6 @@ def test_signed_reply_address_is_invalid_if_altered_or_key_differs() -> None:
         addresses.address("a@b")
 
 
-@pytest.mark.slow
 def test_reply_guide_setup_stores_reply_and_rejects_forged_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

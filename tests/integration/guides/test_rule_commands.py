@@ -17,8 +17,6 @@ from tests.support.cli import run_cli
 from tests.support.guide import GUIDES, commands, section
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = pytest.mark.extended
-
 PROJECT = Path(__file__).parents[3]
 
 

@@ -28,8 +28,6 @@ from tests.support.login_servers import (
     system_account,
 )
 
-pytestmark = pytest.mark.extended
-
 TEXT = section("access-control.md", "SMTP AUTH")
 PAM_SERVICE = Path("/etc/pam.d/mtaq")
 

@@ -12,13 +12,10 @@ import sys
 from pathlib import Path
 
 import orjson
-import pytest
 
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.queue_message import QueueDelivery, QueueSpec
 from tests.support.waiting import MAX_WAIT_S, until
-
-pytestmark = pytest.mark.extended
 
 ROOT = Path(__file__).parents[3]
 GUIDE = (ROOT / "docs/guide/templates.md").read_text("utf-8")

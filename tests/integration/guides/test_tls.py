@@ -30,9 +30,7 @@ PORT = free_port()
 
 pytestmark = [
     pytest.mark.peers,
-    pytest.mark.slow,
     pytest.mark.skipif(PROGRAM is None, reason="install unbound (Debian package) to run this"),
-    pytest.mark.extended,
 ]
 
 

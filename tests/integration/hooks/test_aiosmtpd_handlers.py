@@ -13,8 +13,6 @@ from mtaq.client.sync import connect
 from tests.support.instance import ROOT, Relay, free_port, wait_until
 from tests.support.raw_smtp import RawSmtpClient
 
-pytestmark = pytest.mark.extended
-
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 CUSTOM_HANDLERS = """
 import aiosmtpd.handlers

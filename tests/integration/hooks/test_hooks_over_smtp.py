@@ -19,8 +19,6 @@ from tests.support.instance import ROOT, Relay, free_port, wait_until
 from tests.support.raw_smtp import RawSmtpClient
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = pytest.mark.extended
-
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 
 HOOK = """#!/usr/bin/env python3

@@ -20,8 +20,6 @@ from mtaq.state.rules.dkim import Algorithm, build_txt_record, generate
 from tests.support.dns_server import DnsServer, Zones
 from tests.support.guide import blocks, section
 
-pytestmark = pytest.mark.extended
-
 Check = Callable[..., Awaitable[int]]
 
 VALID_ZONES: dict[str, Any] = {

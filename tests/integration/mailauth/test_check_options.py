@@ -24,8 +24,6 @@ from tests.support.received import example
 from tests.support.spam_servers import GTUBE, RSPAMD, SPAMD, running_rspamd, running_spamd
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = pytest.mark.slow
-
 CONTENT = (
     b"From: Ada <ada@example.org>\r\nTo: Grace <grace@example.com>\r\nSubject: lunch on Friday\r\n"
     b"Date: " + format_datetime(datetime.now(UTC)).encode() + b"\r\nMessage-ID: <abcdef.1234567@example.org>\r\n\r\n"

@@ -23,8 +23,6 @@ from tests.support.queues import unique_name
 from tests.support.rabbitmq import RabbitNode
 from tests.support.zones import openspf_zones, split_zones
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
-
 CONTENT = b"From: ada@example.org\r\nSubject: hello\r\n\r\nhello\r\n"
 
 #: Zone entries for failures that the resolver caches for five seconds.

@@ -12,8 +12,6 @@ import pytest
 
 from tests.support.checking_relay import CheckingRelay, Client, inbox, running_checks
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
-
 #: Sessions that wait for unresponsive DNS, normal sessions, and how many normal ones must finish first.
 HOSTILE, PLAIN, MIN_FINISHED = 30, 60, 3
 

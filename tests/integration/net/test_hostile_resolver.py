@@ -20,8 +20,6 @@ from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = pytest.mark.extended
-
 ANSWER = {"A": ["127.0.0.9"]}
 POINTER = b"\xc0\x0c"
 """A compression pointer to the name in the question section."""

@@ -26,8 +26,6 @@ from mtaq.net.connect import connect
 from mtaq.receive.listener import Acceptor, HandshakeOptions
 from tests.support.dns_thread import running_dns
 
-pytestmark = pytest.mark.extended
-
 #: Attempts abandoned per test and loop. This finds a leak in 1 of 25 attempts; with --long, in 1 of 500.
 ABANDONED = 10_000 if os.environ.get("LONG") else 500
 CONCURRENCY = 250

@@ -17,8 +17,6 @@ from tests.support.instance import Relay, free_port, wait_until
 from tests.support.raw_smtp import RawSmtpClient
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = pytest.mark.extended
-
 #: The start of a TLS record that is never completed.
 PARTIAL_CLIENT_HELLO = b"\x16\x03\x01\x02\x00"
 MAX_CONNECTIONS = 3

@@ -185,7 +185,6 @@ async def fill_inbound_slots(relay: Relay, tally: ConnectionCounter, *, sites: i
     return clients
 
 
-@pytest.mark.extended
 async def test_inbound_and_outbound_connections_share_total_limit(
     relay: Relay, tally: ConnectionCounter, locks: LockTable
 ) -> None:
@@ -226,7 +225,6 @@ async def test_connection_slots_of_killed_workers_are_reusable_immediately(
     assert (locks.held(), locks.held(MAX_SLOTS)) == (TOTAL, IN)
 
 
-@pytest.mark.extended
 async def test_connection_flood_never_exceeds_limits_and_all_slots_are_released(
     relay: Relay, tally: ConnectionCounter, sink: SlowSink, locks: LockTable
 ) -> None:

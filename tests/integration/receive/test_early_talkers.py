@@ -18,8 +18,6 @@ from tests.support.raw_smtp import RawSmtpClient
 from tests.support.received import example
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = pytest.mark.extended
-
 EARLY_COMMAND = b"EHLO client.test\r\n"
 
 #: The greeting delay in the guide.

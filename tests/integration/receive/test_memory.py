@@ -17,7 +17,7 @@ from tests.support.queues import unique_name
 from tests.support.rabbitmq import RabbitNode
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.rabbitmq]
+pytestmark = pytest.mark.rabbitmq
 
 MB = 2**20
 SIZE_BYTES = 50 * MB

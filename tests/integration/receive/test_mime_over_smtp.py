@@ -22,7 +22,6 @@ SCHEMA = Draft202012Validator(json.loads((ROOT / "docs" / "schema" / "inbox.json
 STEP = 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("parse", ["none", "full"])
 def test_inbox_json_preserves_message_bytes_below_received_header(tmp_path: Path, parse: str) -> None:
     address = f"embedded://{tmp_path}/queue"

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import orjson
-import pytest
 import trustme
 from jsonschema import Draft202012Validator
 
@@ -41,7 +40,6 @@ def send(port: int) -> None:
             client.sendmail("ada@example.org", [recipient], content, ["BODY=8BITMIME"])
 
 
-@pytest.mark.slow
 async def test_inbox_and_result_messages_match_their_json_schemas_and_amqp_types(tmp_path: Path) -> None:
     certificate = tmp_path / "sink.pem"
     trustme.CA().issue_cert("sink.test").private_key_and_cert_chain_pem.write_to_path(str(certificate))

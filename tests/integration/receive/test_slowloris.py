@@ -16,8 +16,6 @@ from tests.support.instance import Relay
 from tests.support.load import read_reply
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
-
 SLOW_CLIENTS = 2000
 #: The slow clients are spread over this many IPs, to stay below the default limit of 100 connections per IP.
 SOURCE_IPS = 40

@@ -25,7 +25,7 @@ from mtaq.client.sync import connect
 from tests.support.instance import Relay, free_port, wait_until
 from tests.support.raw_smtp import RawSmtpClient
 
-pytestmark = [pytest.mark.compiled, pytest.mark.extended]
+pytestmark = pytest.mark.compiled
 
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 FORGED = "192.0.2.66"

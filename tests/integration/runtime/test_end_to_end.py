@@ -12,8 +12,6 @@ from tests.support.queues import unique_name
 from tests.support.rabbitmq import RabbitNode
 from tests.support.raw_smtp import RawSmtpClient
 
-pytestmark = [pytest.mark.slow]
-
 
 class RelayAndSink:
     def __init__(self, relay: Relay, sink: Sink) -> None:
@@ -146,7 +144,6 @@ def test_50_mb_message_is_relayed_unchanged(system: RelayAndSink) -> None:
     assert arrived.endswith(content)
 
 
-@pytest.mark.extended
 def test_message_to_1000_recipients_reaches_each_once_and_1001st_gets_452(system: RelayAndSink) -> None:
     recipients = [f"r{number}@example.com" for number in range(1000)]
     with RawSmtpClient(system.relay.port) as client:

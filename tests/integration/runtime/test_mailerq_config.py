@@ -5,11 +5,7 @@ from __future__ import annotations
 import smtplib
 from pathlib import Path
 
-import pytest
-
 from tests.support.instance import Relay, Sink, free_port, wait_until
-
-pytestmark = [pytest.mark.slow]
 
 CONFIGURATION = """\
 # reception

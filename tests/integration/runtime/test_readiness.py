@@ -18,8 +18,6 @@ from tests.support.instance import Relay, wait_until
 from tests.support.queues import unique_name
 from tests.support.waiting import MAX_WAIT_S, until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def relay(tmp_path):

@@ -17,8 +17,6 @@ from tests.support.cli import run_cli
 from tests.support.instance import Relay, wait_until
 from tests.support.raw_smtp import RawSmtpClient
 
-pytestmark = pytest.mark.extended
-
 #: An auth program that records its open files and accepts every login.
 LIST_OPEN_FILES = """#!{python}
 import json, os

@@ -29,8 +29,6 @@ from tests.support.raw_smtp import RawSmtpClient
 from tests.support.waiting import MAX_WAIT_S
 from tests.unit.smtp.test_scram import client_final
 
-pytestmark = pytest.mark.extended
-
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 
 #: One secret per purpose. They remain distinguishable in every encoding.

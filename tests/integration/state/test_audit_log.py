@@ -20,8 +20,6 @@ from mtaq.state.rules.source import Source
 from mtaq.state.suppression_store import SuppressionStore
 from mtaq.state.suppressions import Suppression
 
-pytestmark = pytest.mark.extended
-
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 ANN = Author("ann", "console")
 

@@ -5,14 +5,10 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import pytest
-
 from mtaq.runtime import exits
 from tests.support.cli import run_cli
 from tests.support.instance import Relay, wait_until
 from tests.support.ports import free_port
-
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 
 def test_health_and_status_report_database_outage_not_broker_outage(tmp_path: Path) -> None:

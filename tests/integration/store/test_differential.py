@@ -25,7 +25,7 @@ from tests.support.instance import Relay
 from tests.support.waiting import MAX_WAIT_S
 from tests.unit.reports.mails import AGGREGATE, attachment, mixed, part
 
-pytestmark = [pytest.mark.compiled, pytest.mark.extended]
+pytestmark = pytest.mark.compiled
 
 EHLO_REPLIES = {
     "7bit": b"250-mx.test\r\n250 PIPELINING\r\n",

@@ -30,7 +30,7 @@ HEADER = b"From: ada@example.org\r\nTo: bob@example.com\r\nSubject: film\r\n\r\n
 #: Allowed memory growth per process, compared with its size after a small message.
 MAX_BYTES = 20 * MB
 
-pytestmark = [pytest.mark.slow, pytest.mark.rabbitmq]
+pytestmark = pytest.mark.rabbitmq
 
 
 def send(port: int, blocks: int) -> str:

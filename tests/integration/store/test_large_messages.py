@@ -20,8 +20,6 @@ from tests.support.cli import run_cli
 from tests.support.instance import Relay, Sink, wait_until
 from tests.support.s3_server import CannotInstall, S3Server
 
-pytestmark = pytest.mark.extended
-
 MB = 1_000_000
 #: Has leading dots, non-ASCII text, and a length that does not align with blocks.
 LINE = b".." + b"x" * 300 + "Grüße".encode() + b"\r\n"

@@ -21,7 +21,7 @@ from tests.support.cli import run_cli
 from tests.support.instance import Relay, Sink, free_port, wait_until
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = [pytest.mark.extended, pytest.mark.compiled]
+pytestmark = pytest.mark.compiled
 
 SENDER = "ada@example.org"
 

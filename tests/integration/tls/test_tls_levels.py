@@ -165,7 +165,6 @@ async def running(tmp_path: Path) -> AsyncIterator[tuple[RunningRelay, FakeMx]]:
             await asyncio.to_thread(relay.cleanup)
 
 
-@pytest.mark.slow
 async def test_tls_add_command_takes_effect_in_running_relay_until_expiry(running: tuple[RunningRelay, FakeMx]):
     relay, mx = running
     assert (await relay.outcome("bob@a.test"))["tls-policy"] == "opportunistic"

@@ -24,7 +24,6 @@ from tests.support.rabbitmq import is_installed
 from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.peers,
     pytest.mark.plain,  # the benchmark chooses the build itself
     pytest.mark.skipif(not Path(PROGRAM).exists(), reason=f"install {PACKAGE} (Debian package)"),

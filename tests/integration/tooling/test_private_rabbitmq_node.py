@@ -13,7 +13,6 @@ from tests.support.instance import wait_until
 from tests.support.rabbitmq import PACKAGE, TEMPORARY, RabbitNode, is_installed, remove_leftovers
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.rabbitmq,
     pytest.mark.skipif(not is_installed(), reason=f"install {PACKAGE} (Debian package) to run this"),
 ]

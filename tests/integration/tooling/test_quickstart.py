@@ -8,11 +8,7 @@ import sys
 import urllib.request
 from pathlib import Path
 
-import pytest
-
 from tests.support.instance import ROOT, wait_until
-
-pytestmark = pytest.mark.extended
 
 #: Runs the script in a temporary directory, using the current virtual environment.
 START = """

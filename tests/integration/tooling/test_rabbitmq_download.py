@@ -9,7 +9,7 @@ import pytest
 
 from tests.support import rabbitmq_server as servers
 
-pytestmark = [pytest.mark.slow, pytest.mark.peers]
+pytestmark = pytest.mark.peers
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from mtaq.storage import catalogue
 pytestmark = pytest.mark.compiled
 
 
+@pytest.mark.slow
 def test_vacuum_shrinks_emptied_database(tmp_path: Path) -> None:
     file = SqliteFile(
         tmp_path / "q.db", RangeLocks(tmp_path / "l"), schema=catalogue.QUEUE_DB.schema.script, format_version=1

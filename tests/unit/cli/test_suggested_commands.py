@@ -91,6 +91,7 @@ def find_problem(parser, command, capsys):
     return f"unknown keys: {unknown_keys}" if unknown_keys else ""
 
 
+@pytest.mark.slow
 def test_suggested_commands_are_accepted(parser, capsys):
     suggestions = collect_suggestions()
     assert ("diagnostics/resolver.py", "config show dns-nameserver") in suggestions

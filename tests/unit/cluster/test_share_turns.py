@@ -26,7 +26,7 @@ from tests.conftest import LONG
 from tests.support.delivery import START, Lines, options
 from tests.unit.deliver.scheduler.test_dispatch import ACCEPTED, FakeConnection, FakeOpener, site
 
-pytestmark = [pytest.mark.plain, pytest.mark.extended]  # plain: its connections are fakes
+pytestmark = [pytest.mark.plain, pytest.mark.slow]  # plain: its connections are fakes
 
 SIZE_BYTES = 100
 TRANSACTION = Transaction(reverse_path=None, forward_paths=(Address("bob", "example.com"),), content=bytes(SIZE_BYTES))

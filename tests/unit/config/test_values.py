@@ -98,6 +98,7 @@ def test_defaults_and_examples_are_valid_values(row):
         row.parser(row.example)
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(text=st.text(max_size=40))
 def test_arbitrary_text_parses_or_raises_value_error(text):

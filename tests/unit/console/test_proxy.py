@@ -52,6 +52,7 @@ def log_in(client: TestClient, user: str, password: str = "secret", **headers: s
     return client.post("/mtaq/login", data={"user": user, "password": password, "then": "/sites"}, headers=headers)
 
 
+@pytest.mark.slow
 def test_every_link_stays_below_the_sub_path(connect: Connect) -> None:
     """Follows links from the dashboard and from the login and error pages."""
     client = connect(*USERS)
@@ -70,6 +71,7 @@ def test_every_link_stays_below_the_sub_path(connect: Connect) -> None:
     assert {"/mtaq/tail", "/mtaq/local-addresses?new=1", "/mtaq/tokens"} <= seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", ["/mtaq", ""], ids=["kept", "removed"])
 def test_redirects_and_cookies_use_the_sub_path(connect: Connect, prefix: str) -> None:
     """The proxy may pass the sub-path on or remove it."""

@@ -57,6 +57,7 @@ JSON = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(
     mime=st.text(st.characters(exclude_categories=["Cs"]), max_size=300),
     received=JSON,

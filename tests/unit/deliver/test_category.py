@@ -173,6 +173,7 @@ def test_finds_source_ip_of_last_greylisted_attempt() -> None:
     assert last_greylisted_ip(["nonsense", {"category": "greylist"}, None]) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("word", ["sender ", "blocked ", "client host ", "try a", "tls ", "message too "])
 def test_long_reply_is_categorized_in_linear_time(word: str) -> None:
     assert_linear_time(lambda text: categorize_reply(450, None, text), lambda count: word * count, 10_000)

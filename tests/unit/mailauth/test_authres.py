@@ -201,6 +201,7 @@ def cleaned(text: str) -> str:
     return text.encode("utf-8", "replace")[:MAX_VALUE_BYTES].decode("utf-8", "ignore")
 
 
+@pytest.mark.slow
 @given(VALUES, st.lists(VERDICTS, max_size=5))
 def test_arbitrary_authentication_results_round_trip(authserv_id: str, verdicts: list[Verdict]) -> None:
     field = format_authres(authserv_id, verdicts, utf8=True)

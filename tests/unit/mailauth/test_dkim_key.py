@@ -117,6 +117,7 @@ def test_oversized_modulus_or_exponent_is_rejected() -> None:
     assert problem(record(rsa_key(4104)))[0] == "permerror"
 
 
+@pytest.mark.slow
 def test_rsa_keys_of_1024_to_4096_bits_are_accepted() -> None:
     """See RFC 8301 §3.2."""
     for bits in (1024, 4096):

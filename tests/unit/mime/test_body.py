@@ -114,6 +114,7 @@ def test_all_parts_of_a_message_share_one_budget():
     assert Body(b"Content-Type: multipart/mixed; boundary=b\r\n\r\n" + part * 2).text == "a\nb\na b"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "piece",
     [

@@ -153,6 +153,7 @@ def test_no_op_edit_leaves_content_unchanged(content: bytes) -> None:
     assert edit_headers(content, {"remove": "x-not-there"}).endswith(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("piece", ["ä", "a", "a ä ", '"', "<", '\\"', " ", "=?"])
 @pytest.mark.parametrize("name", ["Subject", "From"])
 def test_long_values_are_edited_in_linear_time(name: str, piece: str) -> None:

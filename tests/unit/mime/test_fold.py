@@ -119,6 +119,7 @@ def test_header_folding_changes_no_word(word: bytes) -> None:
     assert content.replace(b"\r\n ", b" ") == original
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first_field", "piece"),
     [(b"", b"word "), (b"", b"x" * 1500 + b" "), (b"DKIM-Signature: v=1\r\n", b"x" * 1500 + b" ")],

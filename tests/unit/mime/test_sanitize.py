@@ -371,6 +371,7 @@ PIECES = st.sampled_from(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(st.lists(PIECES, max_size=24).map(b"".join))
 def test_random_mime_structure_never_exposes_active_html(content: bytes) -> None:
@@ -383,6 +384,7 @@ def test_html_sanitizer_does_not_raise_on_arbitrary_content(content: bytes) -> N
     sanitize_html(content)
 
 
+@pytest.mark.slow
 def test_third_party_messages_are_sanitized() -> None:
     for case, content in mime_samples():
         clean = assert_harmless(content)

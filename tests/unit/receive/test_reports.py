@@ -129,6 +129,7 @@ RECORD = AGGREGATE[AGGREGATE.index(b"<record>") : AGGREGATE.index(b"</feedback>"
 LONG = aggregate_mail(AGGREGATE.replace(RECORD, RECORD * 2000))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("room", [20, 100, 5000, 200_000])
 async def test_report_property_is_truncated_to_fit_broker_limit(room: int) -> None:
     max_bytes = reports.JSON_OVERHEAD_BYTES + (len(LONG) + 2) // 3 * 4 + room
@@ -142,6 +143,7 @@ async def test_report_property_is_truncated_to_fit_broker_limit(room: int) -> No
     assert report.get("truncated") is (None if queue == "local" else True)
 
 
+@pytest.mark.slow
 async def test_concurrent_large_reports_are_all_parsed() -> None:
     done = await asyncio.gather(*(submit(LONG, OURS) for _ in range(8)))
     assert [published.routes()[0][0] for _, published, _ in done] == ["reports"] * 8

@@ -350,6 +350,7 @@ def test_file_that_grows_during_read_is_read_again(harness: SpoolHarness, monkey
     directory.release()
 
 
+@pytest.mark.slow
 async def test_unreadable_file_is_moved_to_fail_directory(
     harness: SpoolHarness, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:

@@ -125,6 +125,7 @@ def test_dmarc_report_records_beyond_limit_are_truncated() -> None:
     assert as_json["feedback"]["report_metadata"]["report_id"] == "17"
 
 
+@pytest.mark.slow
 def test_dmarc_report_xml_elements_beyond_limit_are_truncated() -> None:
     document = with_records(b"<record>" + b"<a/>" * (aggregate.MAX_ELEMENTS + 10))
     report = parse_aggregate([document])

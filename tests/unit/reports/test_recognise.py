@@ -127,6 +127,7 @@ def test_report_json_is_truncated_to_size_limit(room: int) -> None:
 WHOLE = [dsn_mail(), aggregate_mail(), mixed(part("application/tlsrpt+json", TLS_REPORT))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", WHOLE, ids=["dsn", "dmarc", "tlsrpt"])
 def test_truncated_report_does_not_raise(content: bytes) -> None:
     for end in range(0, len(content), 3):

@@ -86,6 +86,7 @@ def test_corrupt_or_unsupported_archive_is_not_a_report(packed: bytes) -> None:
         whole(packed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pack", [gzip.compress, lambda raw: zipped(("r.xml", raw))], ids=["gzip", "zip"])
 def test_decompression_bomb_stops_at_limit(pack: object) -> None:
     bomb = pack(bytes(50_000_000))  # type: ignore[operator]  # one of the two above

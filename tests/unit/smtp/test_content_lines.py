@@ -28,6 +28,7 @@ def in_pieces(wire: bytes, sizes: Sequence[int]) -> list[bytes]:
     return [*pieces, wire[start:]]
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(PIECES, st.lists(st.integers(1, 2000), max_size=20), st.sampled_from([(), REPAIRS]))
 def test_streamed_decoding_matches_whole_message_decoding(

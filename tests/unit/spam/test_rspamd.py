@@ -86,6 +86,7 @@ def test_invalid_response_raises_os_error(body: bytes) -> None:
         parse_response(body)
 
 
+@pytest.mark.slow
 @given(st.recursive(st.none() | st.booleans() | st.floats() | st.text(), lambda item: st.lists(item)), st.data())
 def test_arbitrary_field_values_parse_or_raise_os_error(value: Any, data: st.DataObject) -> None:
     key = data.draw(st.sampled_from(sorted(RESPONSE)))

@@ -62,6 +62,7 @@ def test_combined_matching_agrees_with_individual_patterns(whole):
         assert together.matching(text) == alone
 
 
+@pytest.mark.slow
 def test_large_pattern_list_is_split_across_several_re2_sets():
     patterns = [(rf"x{number}(?:[a-z0-9]{{1,60}}-?){{1,12}}y", "regex") for number in range(100)]
     together = PatternSet(patterns, full_match=False)

@@ -81,6 +81,7 @@ def passed():
     return named, possible
 
 
+@pytest.mark.slow
 def test_event_declarations_match_fields_passed_in_source():
     named, possible = passed()
     declared = {name: set(getattr(event_types, name).fields.split()) for name in CONSTANTS}

@@ -203,6 +203,7 @@ def test_html_entities_and_smart_quotes_inside_tags_are_decoded():
     assert compile_template(source, to_html).render({"age": 20, "name": "Tom & Jo"}) == "Dr Tom &amp; Jo, ja"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "source",
     [
@@ -235,6 +236,7 @@ def test_percent_encoded_tags_in_links_are_rendered():
     assert text == '<a href="https://example.com/7?n=A%26B&amp;a=%7B1%7D">'
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "source",
     ["{*", "{{ ", "{x $", "{$x|a:'", '{if "', "{literal}", "{ $x", "{* {$x}", "{$x as ", "{<b> ", "{<", "%7B$"],

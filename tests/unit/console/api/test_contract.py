@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from starlette.testclient import TestClient
 
 from tests.support.instance import ROOT
@@ -27,6 +28,7 @@ def test_unpaired_surrogate_is_a_field_error(client: TestClient) -> None:
         assert (response.status_code, response.json().get("field", "reason")) == (status, "reason")
 
 
+@pytest.mark.slow
 def test_openapi_document_covers_auth_errors_and_inject_body(client: TestClient) -> None:
     document = client.get("/api/v1/openapi.json").json()
     schemas = document["components"]["schemas"]
@@ -42,6 +44,7 @@ def test_openapi_document_covers_auth_errors_and_inject_body(client: TestClient)
     assert client.get("/api").status_code == 200
 
 
+@pytest.mark.slow
 def test_renamed_schemas_keep_their_former_names(client: TestClient) -> None:
     schemas = client.get("/api/v1/openapi.json").json()["components"]["schemas"]
     for former_name, name in (("Now", "Dashboard"), ("Station", "PipelineStage"), ("Concern", "Alert")):

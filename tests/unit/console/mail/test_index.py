@@ -210,6 +210,7 @@ def test_misspelled_filter_gets_a_suggestion(index: MailIndex, typed: str, sugge
     assert suggestion in find(index, typed).hints
 
 
+@pytest.mark.slow
 def test_index_is_pruned_by_age_and_size(index: MailIndex) -> None:
     many = [
         ACCEPTED | {"message_id": f"relay1.{number:026}", "at": (AT + timedelta(seconds=number)).isoformat()}
@@ -363,6 +364,7 @@ def test_recipient_search_headline_counts_delivered_messages(index: MailIndex) -
     assert find(index, "to:ann@example.com").headline.text.startswith("1 of 2 ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("term", ["to:p{}@example.com", "p{}@example.com", "-to:p{}", "word{}", "id:{}", "site:{}"])
 def test_longest_search_is_answered_and_a_longer_one_is_rejected(index: MailIndex, term: str) -> None:
     index.add([ACCEPTED])

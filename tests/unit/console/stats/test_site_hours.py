@@ -82,6 +82,7 @@ def query_cost(index: MailIndex, query: str) -> int:
     return done
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", ["site:rare.test", "event:failed", "to:u1@example.net", "since:1h site:rare.test"])
 def test_query_cost_does_not_grow_with_message_count(index: MailIndex, query: str) -> None:
     index.add(attempts("failed", 30, 20, site="rare.test") + attempts("delivered", 29, 400))

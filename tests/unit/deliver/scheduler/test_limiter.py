@@ -47,6 +47,7 @@ WAITS = st.lists(st.floats(0, 20), min_size=1, max_size=60)
 SIZES = st.lists(st.integers(1, 5000), min_size=60, max_size=60)
 
 
+@pytest.mark.slow
 @given(WAITS, st.integers(1, 200), st.lists(st.floats(0, 0.99), min_size=60, max_size=60))
 def test_message_rate_is_never_exceeded_despite_network_delay(waits, limit, delays):
     gone = departures(waits, [100] * len(waits), messages_per_minute=limit)
@@ -54,6 +55,7 @@ def test_message_rate_is_never_exceeded_despite_network_delay(waits, limit, dela
     assert all(sum(first <= at < first + 60 for at in arrived) <= limit for first in arrived)
 
 
+@pytest.mark.slow
 @given(WAITS, SIZES, st.integers(1000, 20_000))
 def test_byte_rate_is_never_exceeded(waits, sizes, limit):
     """A message larger than the per-minute limit is sent alone."""
