@@ -30,8 +30,6 @@ from tests.support.policy_server import policy
 from tests.support.providers import USER, ProviderSink, TokenServer
 from tests.support.waiting import MAX_WAIT_S
 
-pytestmark = pytest.mark.extended
-
 ZONES = {
     "example.com": {"MX": [[10, "mx.example.com"]]},
     "mx.example.com": {"A": ["127.0.0.1"]},
