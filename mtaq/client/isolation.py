@@ -20,18 +20,24 @@ import logging
 import os
 import signal
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine
 from types import FrameType
 from typing import Any
 
 from mtaq.broker import Broker
 from mtaq.client.unacked import TrackedDelivery, UnackedMessages
+from mtaq.model.amqp_headers import (
+    CRASHES_HEADER,
+    DEAD_QUEUE_HEADER,
+    DEAD_REASON_HEADER,
+    ISOLATE,
+    REDELIVERED_HEADER,
+    HeaderDict,
+)
 from mtaq.model.errors import BrokerError
-from mtaq.model.queue_message import OUTBOX_TYPE, REDELIVERED_HEADER, QueueDelivery, QueueMessage, QueueSpec
+from mtaq.model.queue_message import OUTBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from mtaq.telemetry.tasks import BackgroundTasks
 
-#: AMQP header of a suspect: how often the script has died while processing it alone.
-CRASHES_HEADER = "crashes"
 MAX_CRASHES = 5
 #: One interruption is an ordinary restart.
 _SUSPECT_AFTER_INTERRUPTIONS = 2
@@ -118,7 +124,7 @@ class Isolation:
     def requeue_unused(self, delivery: TrackedDelivery) -> None:
         """Return a prefetched message. A suspect is republished, because its redelivery might count as a crash."""
         if (crashes := _get_crashes(delivery)) is not None and delivery.is_unacked:
-            self._releases.start(self._release(delivery, {CRASHES_HEADER: crashes}))
+            self._releases.start(self._release(delivery, CRASHES_HEADER.write(crashes)))
         else:
             delivery.requeue()
 
@@ -133,7 +139,7 @@ class Isolation:
             return
         delivery.is_handed_out, delivery.on_requeue = False, None
         if is_suspect or delivery.redelivered:
-            self._releases.start(self._release(delivery, {CRASHES_HEADER: 0}))
+            self._releases.start(self._release(delivery, CRASHES_HEADER.write(0)))
         else:
             delivery.requeue()
 
@@ -148,7 +154,7 @@ class Isolation:
         if crashes is None:
             is_repeated = delivery.interruptions is None or delivery.interruptions >= _SUSPECT_AFTER_INTERRUPTIONS
             is_suspect = is_repeated and self._redelivered_count <= self._max_suspects
-            return is_suspect and await self._republish(delivery, self._queue, {CRASHES_HEADER: 0})
+            return is_suspect and await self._republish(delivery, self._queue, CRASHES_HEADER.write(0))
         has_survived = self._suspect is not None and self._suspect.publish_id == delivery.publish_id
         if self._redelivered_count > 1 or has_survived:
             return False
@@ -156,20 +162,20 @@ class Isolation:
         name = delivery.correlation_id or delivery.publish_id
         _log.warning("the script died while processing message %s (%d of %d times)", name, crashes, MAX_CRASHES)
         if crashes < MAX_CRASHES:
-            return await self._republish(delivery, self._queue, {CRASHES_HEADER: crashes})
+            return await self._republish(delivery, self._queue, CRASHES_HEADER.write(crashes))
         reason = f"the script died {crashes} times while processing this message"
-        return await self._republish(delivery, self._dead_letter_queue, {"reason": reason, "queue": self._queue})
+        headers = DEAD_REASON_HEADER.write(reason) | DEAD_QUEUE_HEADER.write(self._queue)
+        return await self._republish(delivery, self._dead_letter_queue, headers)
 
-    async def _republish(self, delivery: TrackedDelivery, queue: str, headers: Mapping[str, str | int]) -> bool:
+    async def _republish(self, delivery: TrackedDelivery, queue: str, headers: HeaderDict) -> bool:
         """Replace a message with a copy at the back of *queue*; return whether that worked."""
-        kept_headers = {name: value for name, value in delivery.headers.items() if name != CRASHES_HEADER}
         copy = QueueMessage(
             body=delivery.body,
             type=delivery.type or OUTBOX_TYPE,
             correlation_id=delivery.correlation_id,
             publish_id=delivery.publish_id or None,
             priority=delivery.priority,
-            headers={**kept_headers, REDELIVERED_HEADER: True, **headers},
+            headers=ISOLATE.keep_headers(delivery.headers) | REDELIVERED_HEADER.write() | headers,
         )
         try:
             await self._publish(queue, copy)
@@ -198,7 +204,7 @@ class Isolation:
     def _start_release(self, delivery: TrackedDelivery) -> None:
         self._releases.start(self._release(delivery, {}))
 
-    async def _release(self, delivery: TrackedDelivery, headers: Mapping[str, int]) -> None:
+    async def _release(self, delivery: TrackedDelivery, headers: HeaderDict) -> None:
         if not await self._republish(delivery, self._queue, headers):
             delivery.requeue()
 
@@ -263,5 +269,4 @@ def _get_current_task() -> object:
 
 def _get_crashes(delivery: TrackedDelivery) -> int | None:
     """Return the count of a suspect, or ``None`` for any other message."""
-    crashes = delivery.headers.get(CRASHES_HEADER)
-    return crashes if isinstance(crashes, int) else None
+    return CRASHES_HEADER.read(delivery.headers)

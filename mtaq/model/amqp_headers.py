@@ -58,7 +58,7 @@ class Header:
         self.meaning = meaning
         HEADERS[name] = self
 
-    def is_in(self, headers: Headers) -> bool:
+    def is_in(self, headers: Mapping[str, Any]) -> bool:
         """Return whether the header is present, with any value."""
         return self.name in headers
 
@@ -66,11 +66,11 @@ class Header:
 class TextHeader(Header):
     """A string. Values of other types are converted."""
 
-    def read(self, headers: Headers) -> str:
+    def read(self, headers: Mapping[str, Any]) -> str:
         """Return the value; empty if it is absent."""
         return str(headers.get(self.name, ""))
 
-    def read_or(self, headers: Headers, default: str) -> str:
+    def read_or(self, headers: Mapping[str, Any], default: str) -> str:
         """Return the value, or *default* if it is absent, empty, zero or false."""
         return str(headers.get(self.name) or default)
 
@@ -99,7 +99,7 @@ class FlagHeader(Header):
 
     type_name: ClassVar[str] = "boolean"
 
-    def read(self, headers: Headers) -> bool:
+    def read(self, headers: Mapping[str, Any]) -> bool:
         """Return whether it has a value other than empty, zero or false."""
         return bool(headers.get(self.name))
 
@@ -117,11 +117,11 @@ class TimeHeader(Header):
 
     type_name: ClassVar[str] = "time"
 
-    def read(self, headers: Headers) -> datetime:
+    def read(self, headers: Mapping[str, Any]) -> datetime:
         """Return the time; raise ``ValueError`` if it is absent or malformed."""
         return parse_time(str(headers.get(self.name, "")))
 
-    def read_text(self, headers: Headers) -> str:
+    def read_text(self, headers: Mapping[str, Any]) -> str:
         """Return the time without parsing it; empty if it is absent."""
         return str(headers.get(self.name) or "")
 
@@ -133,11 +133,11 @@ class TimeHeader(Header):
 class GraceHeader(TimeHeader):
     """The end of a grace period, or a mark for held mail, whose grace period has not started."""
 
-    def is_held(self, headers: Headers) -> bool:
+    def is_held(self, headers: Mapping[str, Any]) -> bool:
         """Return whether an operator's pause held the message when it was parked."""
         return headers.get(self.name) == _HELD
 
-    def read_end(self, headers: Headers) -> datetime | None:
+    def read_end(self, headers: Mapping[str, Any]) -> datetime | None:
         """Return the end of the grace period if one has started; raise ``ValueError`` if it is malformed."""
         return self.read(headers) if self.is_in(headers) and not self.is_held(headers) else None
 
@@ -253,6 +253,6 @@ def describe_returned_result(detail: str) -> str:
     return f"{_RETURNED_RESULT_PREFIX} {detail}"
 
 
-def is_returned_result(headers: Headers) -> bool:
+def is_returned_result(headers: Mapping[str, Any]) -> bool:
     """Return whether a dead letter is a result that came back to the outbox, and would be dead-lettered again."""
     return DEAD_REASON_HEADER.read(headers).startswith(_RETURNED_RESULT_PREFIX)

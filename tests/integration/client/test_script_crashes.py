@@ -12,7 +12,8 @@ import pytest
 from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.client import connect, isolation
-from mtaq.client.isolation import CRASHES_HEADER, MAX_CRASHES
+from mtaq.client.isolation import MAX_CRASHES
+from mtaq.model.amqp_headers import CRASHES_HEADER
 from mtaq.model.queue_message import INBOX_TYPE, QueueMessage, QueueSpec
 from tests.support.queues import Inbox
 from tests.support.script_queues import PROJECT, mail, script_queues
@@ -159,7 +160,7 @@ async def test_message_that_crashes_script_is_dead_lettered_within_ten_restarts(
                 break
         assert ids(dead.messages) == ["srv.12"]
         assert dead.messages[0].headers["queue"] == queues.names["inbox"]
-        assert CRASHES_HEADER not in dead.messages[0].headers
+        assert CRASHES_HEADER.name not in dead.messages[0].headers
         await until(lambda: len(set(ids(forwarded.messages))) == 20)
         # Delivery sends one message per AMQP message_id.
         copies = {message.publish_id: message for message in forwarded.messages}
@@ -180,13 +181,13 @@ async def test_sigterm_during_processing_resets_count_of_script_crashes_blamed_o
     request, tmp_path, kind, style, setup
 ):
     async with open_queues(request, tmp_path, kind) as queues:
-        await put(queues, mail(1, hang=1000), {CRASHES_HEADER: MAX_CRASHES - 1})
+        await put(queues, mail(1, hang=1000), {CRASHES_HEADER.name: MAX_CRASHES - 1})
         async with running(queues, style, setup) as process, asyncio.timeout(MAX_WAIT_S):
             await process.stdout.readline()
             process.send_signal(signal.SIGTERM)
             await process.wait()
         [message] = await queues.take("inbox", 1)
-        assert CRASHES_HEADER not in message.headers
+        assert CRASHES_HEADER.name not in message.headers
 
 
 @pytest.mark.parametrize("kind", ["embedded", on_rabbitmq("quorum"), on_rabbitmq("classic")])
@@ -232,11 +233,11 @@ async def test_outage_is_not_counted_as_crashes(request, tmp_path, kind):
 )
 async def test_orderly_exit_on_last_try_does_not_dead_letter_message(request, tmp_path, kind, style, how):
     async with open_queues(request, tmp_path, kind) as queues:
-        await put(queues, mail(1, exit=how), {CRASHES_HEADER: MAX_CRASHES - 1})
+        await put(queues, mail(1, exit=how), {CRASHES_HEADER.name: MAX_CRASHES - 1})
         async with running(queues, style) as process, asyncio.timeout(MAX_WAIT_S):
             assert await process.wait() == 1
         [message] = await queues.take("inbox", 1)
-        assert not message.headers.get(CRASHES_HEADER)
+        assert not message.headers.get(CRASHES_HEADER.name)
 
 
 @pytest.mark.parametrize("kind", ["embedded", on_rabbitmq("quorum")])
@@ -254,13 +255,13 @@ async def test_message_that_always_ends_script_with_exception_does_not_block_oth
 async def test_unhandled_sigterm_leaves_no_suspect_to_be_blamed(request, tmp_path, kind, style):
     async with open_queues(request, tmp_path, kind) as queues:
         for number in range(3):
-            await put(queues, mail(number, hang=1000), {CRASHES_HEADER: 0})
+            await put(queues, mail(number, hang=1000), {CRASHES_HEADER.name: 0})
         async with running(queues, style) as process, asyncio.timeout(MAX_WAIT_S):
             await process.stdout.readline()
             process.send_signal(signal.SIGTERM)
             assert await process.wait() == -signal.SIGTERM
         messages = await queues.take("inbox", 3)
-        assert not any(message.interruptions and CRASHES_HEADER in message.headers for message in messages)
+        assert not any(message.interruptions and CRASHES_HEADER.name in message.headers for message in messages)
 
 
 @pytest.mark.rabbitmq
@@ -284,7 +285,7 @@ async def test_script_that_acks_in_groups_is_not_stalled_by_crash_isolation(requ
     monkeypatch.setattr(isolation, "MAX_WAIT_S", 0.05)
     async with open_queues(request, tmp_path, "embedded") as queues:
         for number in range(3):
-            await put(queues, mail(number), {CRASHES_HEADER: 0})
+            await put(queues, mail(number), {CRASHES_HEADER.name: 0})
         async with connect(queues.address) as client, asyncio.timeout(MAX_WAIT_S):
             messages = client.consume(queues.names["inbox"])
             for message in [await anext(messages) for _ in range(3)]:
