@@ -28,6 +28,7 @@ def test_generated_file_is_up_to_date(name):
     assert (ROOT / name).read_text(encoding="utf-8") == FILES[name](), "run .venv/bin/python scripts/generate"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FILES)
 def test_generation_is_deterministic(name):
     assert FILES[name]() == FILES[name]()

@@ -61,6 +61,7 @@ def test_address_domain_normalization_matches_test_vectors(case: dict[str, Any])
     assert to_a_label_domain(address.domain) == case["ascii_domain"]
 
 
+@pytest.mark.slow
 @each_case
 @pytest.mark.parametrize("strict", [True, False])
 async def test_rcpt_reply_agrees_with_address_parser(suite: str, case: dict[str, Any], strict: bool) -> None:

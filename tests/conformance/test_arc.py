@@ -42,6 +42,7 @@ def test_arc_verification_matches_test_suite(case: dict[str, Any]) -> None:
     assert_conforms(case, run_with_zones(steps(case), split_zones(case["scenario"]["zone"])))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", params(SUITE))
 async def test_arc_verification_matches_test_suite_with_real_resolver(case: dict[str, Any]) -> None:
     async with DnsServer(split_zones(case["scenario"]["zone"])) as server:

@@ -43,6 +43,7 @@ def test_dkim_verification_matches_test_suites(suite: str, case: dict[str, Any])
     assert_conforms(suite, case, run_with_zones(steps(suite, case), split_zones(case["zone"])))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("suite", "case"), CASES)
 async def test_dkim_verification_matches_test_suites_with_real_resolver(suite: str, case: dict[str, Any]) -> None:
     async with DnsServer(split_zones(case["zone"])) as server:

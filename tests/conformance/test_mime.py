@@ -38,6 +38,7 @@ def dot_stuffed(content: bytes) -> bytes:
     return re.sub(rb"(?m)^\.", b"..", content) + (b"" if content.endswith(b"\r\n") or not content else b"\r\n")
 
 
+@pytest.mark.slow
 @each_case
 @pytest.mark.parametrize("block_bytes", [0, 7])
 async def test_unusual_mime_message_survives_smtp_and_json_encoding_unchanged_or_is_rejected(
@@ -85,6 +86,7 @@ def number_of_parts(content: bytes, start: int, end: int, default: str = "text/p
     return 1 + sum(number_of_parts(content, *place, of_inner) for place in inner)
 
 
+@pytest.mark.slow
 @each_case
 def test_whole_and_truncated_mime_messages_are_parsed_without_error(suite: str, case: Json) -> None:
     content = on_the_wire(suite, case)

@@ -161,6 +161,7 @@ def test_bounce_parsing_agrees_with_flufl_bounce(case: Json) -> None:
         assert_conforms("reports/flufl", case, got, wanted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", params("reports/sisimai"))
 def test_bounce_parsing_agrees_with_sisimai(case: Json) -> None:
     found = read(message("reports/sisimai", case))

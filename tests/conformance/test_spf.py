@@ -43,6 +43,7 @@ def test_spf_result_and_exp_text_match_openspf_suite(case: dict[str, Any]) -> No
     assert_conforms(case, run_with_zones(steps(case), openspf_zones(case["scenario"]["zonedata"])))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", params(SUITE))
 async def test_spf_result_and_exp_text_match_openspf_suite_with_real_resolver(case: dict[str, Any]) -> None:
     async with DnsServer(openspf_zones(case["scenario"]["zonedata"])) as server:
@@ -50,6 +51,7 @@ async def test_spf_result_and_exp_text_match_openspf_suite_with_real_resolver(ca
         assert_conforms(case, await run_dns_steps(steps(case), resolver.lookup))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", params(SUITE))
 def test_pyspf_agrees_with_openspf_suite(case: dict[str, Any]) -> None:
     word, _, explanation = run_with_zones(

@@ -212,6 +212,7 @@ NOT_EVENTS = {"outbox.urgent", "message.envelope", "message.recipient", "message
               "message.redelivered", "message.tries", "report.type", "report.original", "report.verp"}  # fmt: skip
 
 
+@pytest.mark.slow
 def test_operations_guide_lists_every_metric() -> None:
     text = text_of(ROOT / "docs" / "guide" / "operations.md")
     listed = set(re.findall(r"^\| `(mtaq_\w+)` \|", text, flags=re.MULTILINE))
@@ -255,6 +256,7 @@ def test_documented_smtp_replies_exist(page: Path) -> None:
             assert any(words == f"{reply.code} {reply.status} {reply.text}" for reply in REPLIES), words
 
 
+@pytest.mark.slow
 def test_troubleshooting_error_texts_exist_in_source() -> None:
     headings = re.findall(r"^### `(.+)`$", text_of(ROOT / "docs/guide/troubleshooting.md"), flags=re.MULTILINE)
     texts = "\n".join(strings())

@@ -67,6 +67,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "form"), CASES)
 def test_rule_form_and_cli_command_build_the_same_rule(name: str, form: dict[str, str]) -> None:
     """Saving that rule unchanged in the edit form preserves it."""

@@ -40,6 +40,7 @@ def test_schema_lists_the_tables_that_it_creates(schema):
     assert CREATE_TABLE.findall(";".join(schema.statements)) == [table.name for table in schema.tables]
 
 
+@pytest.mark.slow
 def test_no_table_is_created_outside_the_schema_directory():
     offenders = [
         f"{path}:{node.lineno}"

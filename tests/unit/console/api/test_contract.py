@@ -10,6 +10,7 @@ from starlette.testclient import TestClient
 from tests.support.instance import ROOT
 
 
+@pytest.mark.slow
 def test_unknown_query_parameter_is_rejected_without_effect(client: TestClient) -> None:
     """A mistyped dry run must not pause delivery."""
     for parameters, field in (("dry-run=true", "dry-run"), ("dry_run=true&dry_run=false", "dry_run")):

@@ -219,6 +219,7 @@ def make_store(tmp_path):
     return f"dir://{tmp_path}/store"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queue", ["inbox", "outbox"])
 @pytest.mark.parametrize(
     ("mime", "id_count"),
@@ -251,6 +252,7 @@ async def test_bcc_that_would_get_no_copy_is_rejected(start, bcc):
     assert (response.status_code, response.json()["field"], await api.scan("outbox")) == (422, "mime", [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queue", ["inbox", "outbox"])
 @pytest.mark.parametrize("mime", [RAW["mime"], OFFER["mime"], {"text": "For {$recipient}"}])
 async def test_archive_queue_gets_each_copy_once_as_it_is_sent(start, queue, mime):

@@ -167,6 +167,7 @@ def test_replace_sender_rewrites_envelope_and_from_header(before: str, after: st
     assert (str(replaced.reverse_path), replaced.content, replaced.dsn[0].notify) == ("o@y.test", expected, ("NEVER",))
 
 
+@pytest.mark.slow
 def test_commands_never_show_secrets(tmp_path: Path) -> None:
     settings = [
         f"--data-directory={tmp_path}",
