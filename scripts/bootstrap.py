@@ -9,17 +9,23 @@ import fcntl
 import glob
 import hashlib
 import os
+import re
 import shutil
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Iterable, Mapping
+import tempfile
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import distributions
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 VENV = ROOT / ".venv"
 PYTHON = VENV / "bin" / "python"
 COMPILED = VENV / "compiled"
+
+_LOCK_ENTRY = re.compile(r"^(?P<name>[\w.-]+)==(?P<version>\S+).*(\n .*)*", re.MULTILINE)
 
 #: Debian packages for ``./scripts/test --all``, each with the program names or file patterns that reveal it.
 TEST_PACKAGES = {
@@ -83,9 +89,12 @@ def ensure_venv(*locks: str) -> None:
     if stamp.exists() and stamp.read_text() == digest:
         return
     print(f"· installing {', '.join(file.name for file in files)} into .venv", flush=True)
-    # Most modules are never imported, so compiling them all would be wasted time.
-    _pip("--require-hashes", "--no-compile", *(part for file in files for part in ("-r", str(file))))
-    _pip("--no-deps", "--no-build-isolation", "--editable", str(ROOT))
+    missing = _find_missing_requirements(files)
+    if "pip" in missing:  # the locked version reads the index much faster than the one that comes with Python 3.11
+        _install_requirements([missing.pop("pip")])
+    if missing:
+        _install_requirements(list(missing.values()))
+    _run(_pip_command("install", "--no-build-isolation", "--editable", str(ROOT)), env=os.environ)
     stamp.write_text(digest)
 
 
@@ -183,16 +192,41 @@ def _disable_service_starts() -> Path | None:
     return policy
 
 
-def _pip(*arguments: str) -> None:
-    _run([str(PYTHON), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *arguments], env=os.environ)
+def _find_missing_requirements(locks: Iterable[Path]) -> dict[str, str]:
+    """Return the entries of the lock files that .venv does not satisfy, with their hashes, by package name."""
+    directories = [str(directory) for directory in VENV.glob("lib/python*/site-packages")]
+    installed = {(re.sub(r"[-_.]+", "-", each.name).lower(), each.version) for each in distributions(path=directories)}
+    entries = (entry for lock in locks for entry in _LOCK_ENTRY.finditer(lock.read_text()))
+    return {entry["name"]: entry[0] for entry in entries if (entry["name"], entry["version"]) not in installed}
 
 
-def _run(command: list[str], env: Mapping[str, str]) -> None:
+def _install_requirements(entries: Sequence[str]) -> None:
+    """Download and verify lock file entries on several cores, which is most of pip's work, and then install them."""
+    count = min(len(entries), len(os.sched_getaffinity(0)) + 1, 8)
+    with tempfile.TemporaryDirectory(dir=VENV) as directory, ThreadPoolExecutor(count) as pool:
+
+        def download(number: int) -> None:
+            part = Path(directory, f"{number}.txt")
+            part.write_text("\n".join(entries[number::count]))
+            command = _pip_command("wheel", "--require-hashes", "--wheel-dir", directory, "--requirement", str(part))
+            _run(command, env=os.environ, shows_progress=number == 0)
+
+        list(pool.map(download, range(count)))
+        # Most modules are never imported, so compiling them all would be wasted time.
+        wheels = map(str, Path(directory).glob("*.whl"))
+        _run(_pip_command("install", "--no-index", "--no-compile", *wheels), env=os.environ)
+
+
+def _pip_command(*arguments: str) -> list[str]:
+    return [str(PYTHON), "-m", "pip", *arguments, "--no-deps", "--quiet", "--disable-pip-version-check"]
+
+
+def _run(command: list[str], env: Mapping[str, str], *, shows_progress: bool = True) -> None:
     process = subprocess.Popen(command, cwd=ROOT, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     dots = 0
     while True:
         try:
-            output, _ = process.communicate(timeout=2)
+            output, _ = process.communicate(timeout=2 if shows_progress else None)
             break
         except subprocess.TimeoutExpired:  # show progress: some steps take a minute
             dots += 1
