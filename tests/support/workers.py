@@ -1,6 +1,6 @@
 """A pytest plugin that collects the tests once and then forks ``--workers N`` processes to run them.
 
-With pytest-xdist, every worker would spend about ten seconds collecting the whole suite again.
+With pytest-xdist, every worker would collect the tests again; docs/develop/dependencies.md has the cost.
 One worker runs a whole file, so module fixtures start once. Session fixtures start once per worker.
 A test marked ``starts_first`` is taken out of its file, so that its waiting overlaps with the rest of the run.
 """
