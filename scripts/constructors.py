@@ -1,8 +1,7 @@
 """Give dataclasses an explicit ``__init__`` that mypyc can compile; the generated one would be interpreted.
 
-This cuts instantiation from 0.3-0.6 µs to 0.04 µs, and each message creates about thirty objects. Line numbers are
-preserved, so tracebacks match the source. Frozen classes stay hashable but no longer reject assignment; mypy and the
-tests on plain Python enforce that instead.
+Line numbers are preserved, so tracebacks match the source. docs/develop/compiled.md gives the gain, and the effect on
+frozen classes.
 """
 
 from __future__ import annotations
