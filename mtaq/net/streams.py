@@ -1,7 +1,7 @@
-"""TCP, TLS and UDP clients for authentication backends and hooks. Mail delivery uses ``mtaq.net.connect``.
+"""TCP, TLS and UDP clients for authentication, hooks and ``mtaq send``. Mail delivery uses ``mtaq.net.connect``.
 
-Names are resolved by the system, including ``/etc/hosts``. Every operation has a timeout, and all failures raise
-``OSError`` (which includes ``TimeoutError``).
+Names are resolved by the system, including ``/etc/hosts``. All failures raise ``OSError`` (which includes
+``TimeoutError``).
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import errno
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from functools import cache
 
 from mtaq.model.errors import ConfigError
@@ -105,7 +105,7 @@ async def udp_exchange(
         OSError: The port is closed, or the timeout expired.
     """
     async with asyncio.timeout(timeout_s):
-        with await _connect_udp(host, port) as sock:
+        with await connect_socket(host, port, socket.SOCK_DGRAM) as sock:
             while True:
                 await asyncio.get_running_loop().sock_sendall(sock, datagram)
                 response = await _receive_response(sock, is_response, retransmit_s)
@@ -113,26 +113,27 @@ async def udp_exchange(
                     return response
 
 
-async def _connect_udp(host: str, port: int) -> socket.socket:
-    """Return a plain UDP socket connected to *host*.
+async def connect_socket(host: str, port: int, kind: socket.SocketKind = socket.SOCK_STREAM) -> socket.socket:
+    """Return a plain socket connected to the first reachable address of *host*. The caller sets the timeout.
 
-    The event loop's datagram endpoints are avoided, because uvloop leaks their sockets if cancelled during setup.
+    UDP avoids the event loop's datagram endpoints, because uvloop leaks their sockets if cancelled during setup.
     """
+    loop = asyncio.get_running_loop()
     try:
-        address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+        address_infos = await loop.getaddrinfo(host, port, type=kind)
     except ValueError as error:
         raise _make_invalid_hostname_error(host, error) from error
     last_error = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
     for family, socket_type, protocol, _, address in address_infos:
-        sock = socket.socket(family, socket_type, protocol)
         try:
-            sock.setblocking(False)
-            sock.connect(address)
-        except OSError as error:  # no route for this address family
-            sock.close()
+            with ExitStack() as cleanup:
+                sock = cleanup.enter_context(socket.socket(family, socket_type, protocol))
+                sock.setblocking(False)
+                await loop.sock_connect(sock, address)
+                cleanup.pop_all()
+                return sock
+        except OSError as error:
             last_error = error
-        else:
-            return sock
     raise last_error
 
 

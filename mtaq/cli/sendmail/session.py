@@ -9,18 +9,28 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from typing import cast
+
+import aiosmtplib
 
 from mtaq.model.address import Address
 from mtaq.model.errors import RemoteProtocolError
 from mtaq.model.reply import Reply
-from mtaq.net.connect import TcpStream, connect_by_name
+from mtaq.net.streams import connect_socket
 from mtaq.net.tls import client_context
-from mtaq.smtp.client_commands import Transaction, build_envelope_commands, find_incompatibility
-from mtaq.smtp.client_reply import ReplyParser
-from mtaq.smtp.client_session import ClientSession, HostReply, is_recipient_limit, is_too_many_recipients
+from mtaq.smtp.client_commands import (
+    PeerExtensions,
+    Transaction,
+    build_envelope_commands,
+    find_incompatibility,
+    parse_extensions,
+)
+from mtaq.smtp.client_reply import ReplyParser, sanitize_text
+from mtaq.smtp.client_session import BLOCK_BYTES, HostReply, is_recipient_limit, is_too_many_recipients
+from mtaq.smtp.data import stuff_dots
 
 CONNECT_TIMEOUT_S = 30.0
 _CONNECT_RETRY_S = 0.2
@@ -79,6 +89,8 @@ def format_connection_error(error: OSError | RemoteProtocolError) -> str:
         return "timed out"
     if isinstance(error, ConnectionRefusedError):
         return "connection refused; is the relay running on this port?"
+    if isinstance(error, aiosmtplib.SMTPServerDisconnected | aiosmtplib.SMTPConnectError):
+        return "the server closed the connection (EOF)"
     return str(error)
 
 
@@ -120,16 +132,16 @@ class Submission:
 
     async def _send_batches(self, connection: _Connection) -> None:
         """Run transactions until no recipients are pending or the server accepts no more."""
-        outcome, session = self.outcome, connection.session
-        outcome.rejection = connection.rejection or find_incompatibility(self._message, session.extensions)
+        outcome, limits = self.outcome, connection.extensions
+        outcome.rejection = connection.rejection or find_incompatibility(self._message, limits)
         if outcome.rejection is not None:
             return
-        self._reject_non_ascii_recipients(session)
-        limits, transaction_count = session.extensions, 0
+        self._reject_non_ascii_recipients(limits)
+        transaction_count = 0
         while (
             outcome.pending
             and outcome.rejection is None
-            and session.ready
+            and not connection.is_closing
             and transaction_count != limits.max_transactions
         ):
             transaction_count += 1
@@ -137,32 +149,31 @@ class Submission:
                 max_recipients_by_size = max(MAX_BATCH_BYTES // len(self._message.content), MIN_BATCH_RECIPIENTS)
                 self._batch_size = min(self._batch_size, limits.max_recipients, max_recipients_by_size)
             batch = outcome.pending[: self._batch_size]
-            session.begin(replace(self._message, forward_paths=tuple(batch)))
             try:
-                await connection.exchange()
+                await connection.send(replace(self._message, forward_paths=tuple(batch)))
             finally:
-                self._record_replies(session, batch)
+                self._record_replies(connection, batch)
 
-    def _reject_non_ascii_recipients(self, session: ClientSession) -> None:
+    def _reject_non_ascii_recipients(self, extensions: PeerExtensions) -> None:
         """Reject non-ASCII recipients if the server lacks SMTPUTF8 (RFC 6531), so that the rest can be sent."""
         rejected = {}
         for recipient in self.outcome.pending:
             if not recipient.is_ascii:
-                reply = find_incompatibility(replace(self._message, forward_paths=(recipient,)), session.extensions)
+                reply = find_incompatibility(replace(self._message, forward_paths=(recipient,)), extensions)
                 if reply is not None:
                     rejected[recipient] = reply
         if rejected:
             self.outcome.rejected |= rejected
             self.outcome.pending = [address for address in self.outcome.pending if address not in rejected]
 
-    def _record_replies(self, session: ClientSession, batch: Sequence[Address]) -> None:
+    def _record_replies(self, connection: _Connection, batch: Sequence[Address]) -> None:
         """Record the reply for each recipient in *batch* and adjust the batch size."""
         outcome = self.outcome
         retry_recipients: list[Address] = []
         last_reply: HostReply | None = None  # the reply for recipients not rejected individually
         not_rejected_count = first_over_limit_index = 0
-        for index, (recipient, host_reply) in enumerate(zip(batch, session.replies, strict=True)):
-            if host_reply is None and session.step.state == "message":
+        for index, (recipient, host_reply) in enumerate(zip(batch, connection.replies, strict=True)):
+            if host_reply is None and connection.is_content_sent:
                 outcome.unconfirmed.append(recipient)
             elif host_reply is not None and host_reply.accepted:
                 last_reply = host_reply
@@ -202,8 +213,8 @@ async def verify_recipients(message: Transaction, host: str, port: int, hostname
     connection = _Connection(hostname)
     try:
         await connection.open(host, port)
-        rejection = connection.rejection or find_incompatibility(message, connection.session.extensions)
-        mail_command, recipients = build_envelope_commands(message, connection.session.extensions)
+        rejection = connection.rejection or find_incompatibility(message, connection.extensions)
+        mail_command, recipients = build_envelope_commands(message, connection.extensions)
         rejection = rejection or await connection.send_command(mail_command)
         if rejection.code >= 400:
             return dict.fromkeys(message.forward_paths, rejection)
@@ -216,97 +227,155 @@ async def verify_recipients(message: Transaction, host: str, port: int, hostname
 
 
 class _Connection:
-    """The network connection for a ``ClientSession``.
+    """An aiosmtplib client that sends our own commands, because its ``sendmail`` cannot tell which step failed.
+
+    Methods raise ``OSError`` if the connection fails, and ``RemoteProtocolError`` if the server does not speak SMTP.
 
     Attributes:
-        session: The SMTP state machine.
         rejection: The reply with which the server rejected the session, if any.
+        is_closing: Whether the server has ended the session, so that no more commands can be sent.
+        replies: One per recipient of the latest transaction; ``None`` until known.
+        is_content_sent: Whether the server may have received the end of that transaction's content.
     """
 
     def __init__(self, hostname: str) -> None:
-        self.session = ClientSession(hostname)
+        self.extensions = PeerExtensions()
         self.rejection: Reply | None = None
-        self._stream: TcpStream | None = None
+        self.is_closing = False
+        self.replies: list[HostReply | None] = []
+        self.is_content_sent = False
+        self._needs_reset = False
+        # Its own timeouts use `asyncio.wait_for`, which can swallow Ctrl-C on Python 3.11.
+        self._client = aiosmtplib.SMTP(local_hostname=hostname, start_tls=False, timeout=None)
 
     async def open(self, host: str, port: int, *, retry_until: float = 0) -> None:
         """Connect, send EHLO, and use STARTTLS if offered, without verifying the certificate.
 
         Refused connections are retried until *retry_until*, a ``time.monotonic`` value.
-
-        Raises:
-            OSError: The connection failed. The other methods raise this too.
-            RemoteProtocolError: The server does not speak SMTP. The other methods raise this too.
         """
-        session = self.session
+        sock = None
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            while self._stream is None:
+            while sock is None:
                 try:
-                    self._stream = await connect_by_name(host, port)
+                    sock = await connect_socket(host, port)
                 except ConnectionRefusedError:
                     if time.monotonic() >= retry_until:
                         raise
                     await asyncio.sleep(_CONNECT_RETRY_S)
-        await self.exchange()
-        if session.ready and session.extensions.starttls:
-            session.start_tls()
-            await self.exchange()
-            if session.tls_reply is not None and session.tls_reply.code != 220:
-                self.rejection = session.tls_reply
-                return
-            async with asyncio.timeout(COMMAND_TIMEOUT_S):
-                await self._stream.start_tls(client_context(verified=False), host)
-            session.tls_started()
-            await self.exchange()
-        if session.rejection is not None:
-            self.rejection = session.rejection.reply
+        reply = await self._read_reply(self._client.connect(sock=sock))
+        if reply.code == 220:
+            await self._greet()
+        else:
+            self._set_rejection(reply)
+        if self.extensions.starttls:
+            handshake = self._client.starttls(server_hostname=host, tls_context=client_context(verified=False))
+            if (reply := await self._read_reply(handshake)).code == 220:
+                await self._greet()
+            else:
+                self._set_rejection(reply)
 
-    async def exchange(self) -> None:
-        """Send buffered data, then read until all expected replies have arrived."""
-        session, stream = self.session, self._stream
-        assert stream is not None
-        while True:
-            while data := session.data_to_send():
-                stream.write(data)
-                try:
+    async def _greet(self) -> None:
+        reply = await self._read_reply(self._client.ehlo())
+        self.extensions = parse_extensions(reply.lines[1:] if reply.code < 300 else ())
+        if reply.is_permanent:  # RFC 5321 §3.2
+            reply = await self._read_reply(self._client.helo())
+        if reply.code >= 400:
+            self._set_rejection(reply)
+
+    def _set_rejection(self, reply: Reply) -> None:
+        self.rejection, self.is_closing = reply, True
+
+    async def send(self, message: Transaction) -> None:
+        """Run one transaction. ``replies`` and ``is_content_sent`` are valid even if it is interrupted."""
+        self.replies, self.is_content_sent = [None] * len(message.forward_paths), False
+        last_reply = await self._run_transaction(message)
+        self.replies = [reply or last_reply for reply in self.replies]
+        self._needs_reset = last_reply is None or not last_reply.accepted
+
+    async def _run_transaction(self, message: Transaction) -> HostReply | None:
+        """Record the rejected recipients in ``replies``, and return the reply for the others, if there are any."""
+        mail_command, rcpt_commands = build_envelope_commands(message, self.extensions)
+        if self._needs_reset and (reply := await self.send_command(b"RSET")).code == 421:
+            return HostReply("mailfrom", reply)
+        if (reply := await self.send_command(mail_command)).code >= 400:
+            return HostReply("mailfrom", reply)
+        has_recipients = False
+        for index, command in enumerate(rcpt_commands):
+            reply = await self.send_command(command)
+            if reply.code == 421:
+                return HostReply("rcptto", reply)
+            if reply.code < 400:
+                has_recipients = True
+            elif has_recipients and is_recipient_limit(reply):
+                self.replies[index:] = [HostReply("rcptto", reply)] * (len(rcpt_commands) - index)
+                break
+            else:
+                self.replies[index] = HostReply("rcptto", reply)
+        if not has_recipients:
+            return None
+        if (reply := await self.send_command(b"DATA", success_class=3)).code >= 400:
+            return HostReply("data", reply)
+        reply = await self._send_content(stuff_dots(message.content))
+        if reply.code < 400 and not self.is_content_sent:
+            raise RemoteProtocolError("the remote server accepted the message before all of it had been sent")
+        self.is_closing |= not self.is_content_sent
+        return HostReply("message" if self.is_content_sent else "data", reply)
+
+    async def _send_content(self, content: bytes) -> Reply:
+        """Send *content* in blocks, and stop early if the server replies or disconnects."""
+        if (protocol := self._client.protocol) is None:
+            raise aiosmtplib.SMTPServerDisconnected("Connection lost")
+        response = asyncio.create_task(protocol.read_response())
+        try:
+            for offset in range(0, len(content), BLOCK_BYTES):
+                await asyncio.sleep(0)  # let the task see an early reply
+                if response.done() or not protocol.is_connected:
+                    break
+                protocol.write(content[offset : offset + BLOCK_BYTES])
+                self.is_content_sent = offset + BLOCK_BYTES >= len(content)
+                with suppress(ConnectionError):  # the server may have replied before closing
                     async with asyncio.timeout(CONTENT_TIMEOUT_S):
-                        await stream.drain()
-                except ConnectionError:
-                    break  # read any reply that the server sent before closing
-                if session.sending_content and stream.wait_readable().done():
-                    break  # the server replied early
-            if not session.pending:
-                return
-            timeout_s = CONTENT_TIMEOUT_S if session.step.phase == "dot" else COMMAND_TIMEOUT_S
-            deadline = asyncio.get_running_loop().time() + timeout_s
-            while not session.receive_data(await self._read(stream, deadline)):
-                pass
+                        await protocol._drain_helper()
+            return await self._read_reply(response, timeout_s=CONTENT_TIMEOUT_S)
+        finally:
+            response.cancel()
+            await asyncio.gather(response, return_exceptions=True)
 
-    @staticmethod
-    async def _read(stream: TcpStream, deadline: float) -> bytes:
-        data = await stream.read(deadline)
-        if not data:
-            raise ConnectionResetError("the server closed the connection (EOF)")
-        return data
+    async def send_command(self, command: bytes, *, success_class: int = 2) -> Reply:
+        """Send one command and return the reply: a rejection, or one whose code starts with *success_class*."""
+        return await self._read_reply(self._client.execute_command(command.removesuffix(b"\r\n")), success_class)
 
-    async def send_command(self, command: bytes) -> Reply:
-        """Send one command, bypassing the state machine, and return the reply."""
-        assert self._stream is not None
-        self._stream.write(command)
-        parser, deadline = ReplyParser(), asyncio.get_running_loop().time() + COMMAND_TIMEOUT_S
-        while not (replies := list(parser.feed(await self._read(self._stream, deadline)))):
-            pass
-        return replies[0]
+    async def _read_reply(
+        self, response: Awaitable[aiosmtplib.SMTPResponse], success_class: int = 2, timeout_s: float | None = None
+    ) -> Reply:
+        try:
+            async with asyncio.timeout(timeout_s or COMMAND_TIMEOUT_S):
+                reply = _parse_reply(await response)
+        except aiosmtplib.SMTPResponseException as error:
+            reply = _parse_reply(error)
+        if reply.code < 400 and reply.code // 100 != success_class:
+            raise RemoteProtocolError(f"unexpected {reply.code} reply")
+        self.is_closing = reply.code == 421
+        return reply
 
     async def quit(self) -> None:
         """Send QUIT unless the session is already closing."""
-        if self.session.closing:
-            return
-        self.session.quit()
-        with suppress(OSError, RemoteProtocolError):
-            async with asyncio.timeout(QUIT_TIMEOUT_S):
-                await self.exchange()
+        if not self.is_closing:
+            with suppress(OSError, RemoteProtocolError):
+                await self._read_reply(self._client.quit(), timeout_s=QUIT_TIMEOUT_S)
 
     def close(self) -> None:
-        """Close the connection immediately."""
-        if self._stream is not None:
-            self._stream.abort()
+        """Close the connection immediately, discarding unsent data."""
+        if self._client.transport is not None:
+            cast(asyncio.Transport, self._client.transport).abort()
+
+
+def _parse_reply(response: aiosmtplib.SMTPResponse | aiosmtplib.SMTPResponseException) -> Reply:
+    """Validate an aiosmtplib response, extract its enhanced status code and remove control characters."""
+    message = response.message.encode("utf-8", "surrogateescape")
+    if response.code < 0:  # malformed or too long
+        raise RemoteProtocolError(sanitize_text(message[:100]))
+    *lines, last_line = message.split(b"\n")
+    text = b"".join(b"%d-%b\n" % (response.code, line) for line in lines) + b"%d %b\n" % (response.code, last_line)
+    [reply] = ReplyParser().feed(text)
+    return reply

@@ -8,6 +8,7 @@ import io
 import os
 import platform
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -22,7 +23,6 @@ from mtaq.cli.main import main
 from mtaq.cli.sendmail import server as send_server
 from mtaq.cli.sendmail import session
 from mtaq.cli.sendmail.command import NO_USER
-from mtaq.net.connect import TcpStream
 from mtaq.runtime import exits
 from mtaq.sink.script import expand_shorthand_options
 from tests.benchmarks.postfix import Postfix, can_run_postfix
@@ -91,14 +91,14 @@ def test_send_retries_when_local_relay_refuses_first_connection(
 ) -> None:
     """Mail from local programs must not be lost while the relay restarts."""
     sink = start()
-    connect, refused = session.connect_by_name, [ConnectionRefusedError()]
+    connect, refused = session.connect_socket, [ConnectionRefusedError()]
 
-    async def connect_later(host: str, port: int) -> TcpStream:
+    async def connect_later(host: str, port: int) -> socket.socket:
         if refused:
             raise refused.pop()
         return await connect(host, port)
 
-    monkeypatch.setattr(session, "connect_by_name", connect_later)
+    monkeypatch.setattr(session, "connect_socket", connect_later)
     assert send("--smtp-ip=127.0.0.1", f"--smtp-port={sink.port}", "a@x.test") == exits.OK
     assert len(sink.contents()) == 1
 
