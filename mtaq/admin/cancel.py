@@ -25,7 +25,7 @@ from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.admin.history import find_deliveries, record_events
 from mtaq.admin.scan import scan_all
 from mtaq.broker.port import REMOVE, Broker, Removal, ScanSelector
-from mtaq.cluster.history import SYNC_INTERVAL_S, shares_history
+from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.deliver.cancellation import Candidate, can_match_queued, excludes_by_subject, format_mark
 from mtaq.deliver.claimed import ensure_id
@@ -205,7 +205,7 @@ class _Canceller:
     async def read_history(self) -> None:
         """Add the messages in the history that the condition might not match by itself."""
         if self._needs_history:
-            await asyncio.sleep(_HISTORY_DELAY_S + (1.2 * SYNC_INTERVAL_S if shares_history(self._settings) else 0))
+            await asyncio.sleep(_HISTORY_DELAY_S + 1.2 * open_stores(self._settings).history_delay_s)
         self._pending = await self._find_pending()
         query = self._build_cancellation().query
         is_covered = query is not None and all(term.kind in ("to", "from", "tag") for term in query.terms)

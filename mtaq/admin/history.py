@@ -10,7 +10,7 @@ from datetime import datetime
 from itertools import islice
 from pathlib import Path
 
-from mtaq.cluster.history import history_limits
+from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.model.copies import find_parent_id
 from mtaq.model.identity import parse_id_time
@@ -44,7 +44,7 @@ def find_deliveries(settings: Settings, ids: Collection[str]) -> list[Record]:
 
 def record_events(settings: Settings, event: Event, records: Iterable[Record], *, at: datetime) -> None:
     """Append one history event per record. This call blocks, and does not raise if the disk is full."""
-    writer = _get_writer(_get_directory(settings), history_limits(settings))
+    writer = _get_writer(_get_directory(settings), open_stores(settings).history_limits)
     common_fields = {
         "at": at,
         "event": event.name,

@@ -10,9 +10,9 @@ from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 
 from mtaq.cli.run import create_directories, raise_descriptor_limit
-from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
-from mtaq.cluster.history import SYNC_INTERVAL_S, HistorySync, shares_history
-from mtaq.cluster.history_table import HistoryTable
+from mtaq.cluster.database import DatabaseUnavailable
+from mtaq.cluster.history import SYNC_INTERVAL_S, HistorySync
+from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.model.errors import ConfigError
 from mtaq.runtime import exits
@@ -28,7 +28,7 @@ class SharedHistory:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._runner = asyncio.Runner()
-        self._database: SharedDatabase | None = None
+        self._stores = open_stores(settings)
         self._sync: HistorySync | None = None
         self._has_warned = False
 
@@ -36,14 +36,14 @@ class SharedHistory:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        if self._database is not None:
-            self._runner.run(self._database.close())
+        if self._sync is not None:
+            self._runner.run(self._stores.close())
         self._runner.close()
 
     @property
     def is_database_down(self) -> bool:
         """Whether the last call could not reach the database."""
-        return self._database is not None and not self._database.is_available
+        return self._sync is not None and not self._sync.is_database_available
 
     def refresh(self) -> None:
         """Bring the local history up to date."""
@@ -59,14 +59,13 @@ class SharedHistory:
         self._run(HistorySync.flush, "other hosts will see this in their history later")
 
     def _run(self, operation: Callable[[HistorySync], Coroutine[None, None, None]], warning_text: str) -> None:
-        if not shares_history(self._settings):
-            return
         directory = Path(self._settings.process.data_directory)
         try:
             if self._sync is None:
+                self._sync = self._stores.open_history_sync()
+                if self._sync is None:
+                    return
                 raise_descriptor_limit()  # a search may open the files of all hosts at once
-                self._database = SharedDatabase(self._settings.database_address)
-                self._sync = HistorySync(self._settings, HistoryTable(self._database))
             if not directory.exists():
                 create_directories(self._settings)
             if self.is_database_down:

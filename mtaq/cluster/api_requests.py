@@ -6,10 +6,10 @@ All methods raise ``DatabaseUnavailable``.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.expiry import keep_deleting_expired
+from mtaq.localdb.api_requests import EarlierRequest, LocalRequest
 from mtaq.storage import catalogue
 
 #: How long a request counts as running after its console last confirmed that.
@@ -35,25 +35,6 @@ SELECT id, digest, now() + make_interval(secs => ttl_s), status, response
 FROM unnest(%b::bytea[], %b::bytea[], %s::bigint[], %s::integer[], %s::bytea[])
     AS local (id, digest, ttl_s, status, response)
 ORDER BY id"""
-
-
-class EarlierRequest(NamedTuple):
-    """An earlier API request with the same key. *status* and *response* are ``None`` until it completes."""
-
-    digest: bytes
-    status: int | None
-    response: bytes | None
-    is_running: bool
-
-
-class LocalRequest(NamedTuple):
-    """A request read from a console's local store. It expires in *ttl_s* seconds."""
-
-    id: bytes
-    digest: bytes
-    ttl_s: int
-    status: int | None
-    response: bytes | None
 
 
 class ApiRequestTable:

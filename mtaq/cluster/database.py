@@ -16,7 +16,6 @@ import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from mtaq.config import Settings
 from mtaq.model.errors import ConfigError, MtaqError
 from mtaq.model.extras import describe_missing_extra
 from mtaq.net.descriptors import shut_down_socket
@@ -45,11 +44,6 @@ _parse_create = re.compile(r"CREATE [A-Z ]*?(?:IF NOT EXISTS|FUNCTION) (\w+)").m
 
 class DatabaseUnavailable(MtaqError):
     """A statement failed or timed out. If the connection broke, it may still have been committed."""
-
-
-def is_clustered(settings: Settings) -> bool:
-    """Return whether hosts share their state, which they do if ``database-address`` is a PostgreSQL URL."""
-    return not settings.database_address.startswith("sqlite:")
 
 
 def parse_postgresql_address(address: str) -> dict[str, Any]:

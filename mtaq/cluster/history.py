@@ -15,16 +15,16 @@ import threading
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
-from datetime import timedelta
 from pathlib import Path
 
-from mtaq.cluster.database import RECONNECT_INTERVAL_S, DatabaseUnavailable, SharedDatabase, is_clustered
+from mtaq.cluster.database import RECONNECT_INTERVAL_S, DatabaseUnavailable, SharedDatabase
 from mtaq.cluster.history_directory import HistoryDirectory, SharingState, is_synced, start_time
 from mtaq.cluster.history_table import HistoryTable
 from mtaq.config import Settings
+from mtaq.localdb.history import HistoryExchange, history_limits
 from mtaq.model.times import utc_now
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.history import FILES_PER_SHARE, HistoryLimits, prune_history
+from mtaq.telemetry.history import prune_history
 
 SYNC_INTERVAL_S = 1.0
 PRUNE_INTERVAL_S = 60.0
@@ -40,24 +40,6 @@ _LOCK_TIMEOUT_S, _POLL_S = 20.0, 0.01
 _MAX_SENDERS = 1000
 
 
-def shares_history(settings: Settings) -> bool:
-    """Return whether this host exchanges its history with others."""
-    return is_clustered(settings) and bool(settings.log.history_size)
-
-
-def history_limits(settings: Settings) -> HistoryLimits:
-    """Return the configured limits of the history."""
-    options = settings.log
-    return HistoryLimits(
-        options.history_size,
-        timedelta(seconds=options.history_age),
-        timedelta(seconds=options.history_dialogues),
-        subjects=options.history_subjects,
-        # All hosts' open files count against the size limit, and deleting one of those would lose recent lines.
-        files_per_share=FILES_PER_SHARE * (4 if is_clustered(settings) else 1),
-    )
-
-
 class HistorySync:
     """Exchanges batches between a history directory and the database.
 
@@ -69,11 +51,16 @@ class HistorySync:
     """
 
     def __init__(self, settings: Settings, table: HistoryTable, *, prunes_table: bool = False) -> None:
-        self._limits = history_limits(settings)
+        self._limits = history_limits(settings, is_shared=True)
         self._directory = HistoryDirectory(Path(settings.process.data_directory, "history"), self._limits)
         self._table = table
         self._prunes_table = prunes_table
         self._last_sent_by_share: dict[str, tuple[str, int]] = {}
+
+    @property
+    def is_database_available(self) -> bool:
+        """Whether the database is believed to be reachable."""
+        return self._table.is_available
 
     def is_fresh(self, max_age_s: float) -> bool:
         """Return whether any process has fully synced the history directory in the last *max_age_s* seconds."""
@@ -155,35 +142,27 @@ class HistorySync:
         self._directory.save_state(state)
 
 
-async def download_history(settings: Settings) -> None:
-    """Copy the other hosts' history once, if possible. Like ``HistorySync``, this needs an event loop of its own."""
-    database = SharedDatabase(settings.database_address)
-    try:
-        with contextlib.suppress(DatabaseUnavailable, OSError):
-            await HistorySync(settings, HistoryTable(database)).sync()
-    finally:
-        await database.close()
-
-
-class HistorySharing:
+class HistorySharing(HistoryExchange):
     """Uploads this host's message history to the cluster's database from a background thread.
 
     If the history is disabled, it only deletes what is left in the database.
 
     Args:
+        database: For this thread alone, which closes it.
         is_console: Whether to copy the other hosts' history too, and to stand for election as the queue watcher
             (``is_watcher``).
-
-    Raises:
-        ConfigError: The driver is not installed or the address is invalid.
     """
 
-    def __init__(self, settings: Settings, events: EventLog, *, is_console: bool = False) -> None:
+    includes_other_hosts = True
+
+    def __init__(
+        self, settings: Settings, database: SharedDatabase, events: EventLog, *, is_console: bool = False
+    ) -> None:
         self._events = events
-        self._is_enabled = shares_history(settings)
+        self._is_enabled = bool(settings.log.history_size)
         self._is_console = is_console
         self._watcher_id = secrets.token_hex(8)
-        self._database = SharedDatabase(settings.database_address, events)
+        self._database = database
         self._table = HistoryTable(self._database)
         self._sync = HistorySync(settings, self._table, prunes_table=True)
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -206,7 +185,7 @@ class HistorySharing:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the directory has been in sync for long enough to contain the other hosts' earlier events."""
+        """See ``HistoryExchange.is_settled``."""
         now, since = time.monotonic(), self._up_to_date_since
         return since is not None and now - since >= SETTLE_S > now - self._synced_at
 

@@ -99,6 +99,11 @@ class HistoryTable:
         self._database = database
         database.add_schema(*catalogue.CLUSTER_HISTORY.statements)
 
+    @property
+    def is_available(self) -> bool:
+        """Whether the database is believed to be reachable."""
+        return self._database.is_available
+
     async def insert(self, sender: str, serial: int, share: Share, started_at: datetime, parts: Sequence[Part]) -> None:
         """Insert a batch of history lines, unless one with the same sender and serial number was already inserted.
 

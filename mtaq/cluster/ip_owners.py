@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mtaq.broker.address import RabbitMQAddress, parse_addresses
-from mtaq.cluster.database import SharedDatabase, is_clustered
+from mtaq.cluster.database import SharedDatabase
 from mtaq.config import Settings
 from mtaq.storage import catalogue
 
@@ -127,9 +127,9 @@ class UnavailableIp(NamedTuple):
 
 
 def relay_name(settings: Settings) -> str | None:
-    """Return the key that identifies this relay's rows, or ``None`` if the relay is limited to one host."""
+    """Return the key that identifies this relay's rows, or ``None`` if the embedded queue limits it to one host."""
     address = parse_addresses(",".join(settings.queues.rabbitmq_address))
-    if not is_clustered(settings) or not isinstance(address, RabbitMQAddress):
+    if not isinstance(address, RabbitMQAddress):
         return None
     return f"{address.vhost} {settings.queues.rabbitmq_outbox}"
 

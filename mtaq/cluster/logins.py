@@ -13,7 +13,9 @@ from typing import NamedTuple
 from mtaq.cluster.batcher import Batcher
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
 from mtaq.cluster.expiry import keep_deleting_expired
+from mtaq.localdb.logins import FailureCounts, LoginFailureStore
 from mtaq.storage import catalogue
+from mtaq.telemetry.tasks import BackgroundTasks
 
 #: The longest that a login waits for the database.
 TIMEOUT_S = 2.0
@@ -27,37 +29,30 @@ SELECT client, user_hash, password_hash FROM mtaq_login_failures
 WHERE client = ANY(%b::bytea[]) AND expires_at > now()"""
 
 
-class FailureCounts(NamedTuple):
-    """A client's failed logins within the window.
-
-    Attributes:
-        for_user: Failures with one username.
-        distinct: The number of different username and password pairs that failed.
-    """
-
-    for_user: int = 0
-    distinct: int = 0
-
-
 class _Login(NamedTuple):
     client: bytes
     user_hash: bytes
     failed_password_hash: bytes | None
 
 
-class SharedLoginFailures:
+class SharedLoginFailures(LoginFailureStore):
     """Counts one service's failed logins in the last *window_s* seconds. Counts are 0 during a database outage."""
 
     def __init__(self, database: SharedDatabase, service: str, *, window_s: float) -> None:
         self._database = database
         self._prefix = f"{service} ".encode()
         self._window_s = window_s
+        self._tasks = BackgroundTasks()
         self._batcher = Batcher(self._record_and_count, timeout_s=TIMEOUT_S)
         database.add_schema(*catalogue.CLUSTER_LOGINS.statements)
 
-    async def run(self) -> None:
-        """Delete expired failures until cancelled."""
-        await keep_deleting_expired(self._database, "mtaq_login_failures")
+    def start(self) -> None:
+        """Start deleting expired failures."""
+        self._tasks.keep_running(lambda: keep_deleting_expired(self._database, "mtaq_login_failures"))
+
+    async def close(self) -> None:
+        """Stop deleting expired failures."""
+        await self._tasks.stop()
 
     async def count(self, client: bytes, user: str = "") -> FailureCounts:
         """Return a client's recent failed login counts, across all hosts."""

@@ -16,13 +16,11 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
 
-from mtaq.broker.port import Broker
 from mtaq.cluster.batcher import Batcher
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
 from mtaq.cluster.quota_heartbeats import QuotaHeartbeats
 from mtaq.cluster.quota_shares import UsageSnapshot, reserve_for_other_hosts, reserve_for_shares
 from mtaq.cluster.quota_tables import GONE_AFTER_S, ChargeRequest, ChargeResult, Confirmation, QuotaTables
-from mtaq.config import Settings
 from mtaq.localdb.file_locks import RangeLocks
 from mtaq.localdb.quotas import NO_USAGE, Quota, QuotaCharge, QuotaExceeded, QuotaStore, QuotaUsage
 from mtaq.model.errors import BrokerUnavailable, ConfigError
@@ -39,24 +37,6 @@ SILENT_AFTER_S = 5.0
 CONFIRMATION_POLL_S = 0.2
 
 _NO_SNAPSHOT = UsageSnapshot()
-
-
-def open_quota_store(
-    settings: Settings,
-    database: SharedDatabase | None,
-    broker: Broker | None = None,
-    *,
-    has_quotas: Callable[[], bool] = lambda: False,
-) -> QuotaStore:
-    """Return the cluster's quota store, or this host's local one if there is no *database*.
-
-    A process that charges quotas must pass its *broker*.
-    """
-    data_directory, exchange = Path(settings.process.data_directory), settings.state.cluster_exchange
-    if database is None:
-        return QuotaStore(data_directory)
-    heartbeats = QuotaHeartbeats(broker, exchange) if broker is not None and exchange else None
-    return SharedQuotaStore(data_directory, database, has_quotas=has_quotas, heartbeats=heartbeats)
 
 
 class SharedQuotaStore(QuotaStore):

@@ -8,11 +8,8 @@ from fastapi import FastAPI
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
-from mtaq.cluster.logins import SharedLoginFailures
 from mtaq.console import api, pages
-from mtaq.console.api.idempotency_store import IdempotencyStore, RequestStore
 from mtaq.console.api.openapi import install_openapi
-from mtaq.console.api.shared_idempotency_store import SharedRequests
 from mtaq.console.auth.access import AccessMiddleware
 from mtaq.console.auth.credentials import Credentials
 from mtaq.console.auth.login import FAILURE_WINDOW_S, build_login_router
@@ -40,20 +37,17 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
     app = FastAPI(title="mtaq", version=__version__, docs_url=None, redoc_url=None, openapi_url="/api/v1/openapi.json")
     app.state.console = console
     data_directory = Path(console.settings_now.process.data_directory)
-    app.state.once = _open_request_store(console, data_directory)
+    app.state.once = console.stores.open_api_requests()
     storage = console.settings_now.storage
     app.state.content_loader = ContentLoader(open_message_store(storage), storage, events=events, clock=utc_now)
-    shared_login_failures = None
-    if console.database is not None:
-        shared_login_failures = SharedLoginFailures(console.database, "console", window_s=FAILURE_WINDOW_S)
-        console.jobs.append(shared_login_failures.run)
+    login_failures = console.stores.open_login_failures("console", window_s=FAILURE_WINDOW_S)
     options = console.settings_now.console
     if options.www_url is not None:
         app.servers = [{"url": options.www_url}]
     sessions = Sessions(data_directory / "console.key", Credentials(options.www_auth).fingerprint)
     add_exception_handlers(app)
     app.include_router(api.router, prefix="/api/v1")
-    app.include_router(build_login_router(options, sessions, events, shared_login_failures), include_in_schema=False)
+    app.include_router(build_login_router(options, sessions, events, login_failures), include_in_schema=False)
     app.include_router(monitoring.router, include_in_schema=False)
     app.include_router(pages.router, include_in_schema=False)
     install_openapi(app)
@@ -61,15 +55,3 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
     app_with_body_limit = BodyLimit(app, console.settings_now.reception.smtp_maxsize)
     guarded_app = AccessMiddleware(app_with_body_limit, options, sessions, console.tokens, console.refresh_rules)
     return ProxyMiddleware(console.pace.wrap_app(guarded_app), options)
-
-
-def _open_request_store(console: Console, data_directory: Path) -> RequestStore:
-    """Return the store for requests with an ``Idempotency-Key``, and register its housekeeping with *console*."""
-    ttl_s = console.settings_now.deliver.idempotency_ttl
-    local_store = IdempotencyStore(data_directory / "requests.db", ttl_s=ttl_s)
-    console.jobs.append(local_store.run)
-    if console.database is None:
-        return local_store
-    shared_store = SharedRequests(console.database, local_store, ttl_s=ttl_s)
-    console.jobs.append(shared_store.run)
-    return shared_store

@@ -6,14 +6,13 @@ import asyncio
 import contextlib
 import shlex
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase, is_clustered
-from mtaq.cluster.history import HistorySharing, shares_history
-from mtaq.cluster.shares.store import ShareStore
+from mtaq.cluster.database import DatabaseUnavailable
+from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.health.alerts import HealthMonitor
@@ -83,6 +82,7 @@ from mtaq.console.stats.sites import build_site_details, list_replies, list_site
 from mtaq.console.stats.traffic import TrafficStats
 from mtaq.console.submit import submit
 from mtaq.deliver.contents import ContentLoader
+from mtaq.localdb.limit_usage import LimitUsage
 from mtaq.model.errors import BrokerError
 from mtaq.model.times import utc_now
 from mtaq.net.frames import FrameServer
@@ -124,13 +124,12 @@ class Console:
 
     Attributes:
         settings_now: The configuration.
-        database: The cluster's database; ``None`` on a single host.
+        stores: Those opened before ``start`` run until ``stop``.
         changes: The audit log.
         identity: The status of DKIM keys, certificates and source IPs.
         message_queries: Search and export of the message index.
         mail: Retry, resend and suppress actions for messages.
         suppressed: The suppression list.
-        jobs: Coroutine functions that run from ``start`` until ``stop``.
         pace: Runs the polls that slow down while the console is idle.
         uploads: Uploaded suppression files awaiting confirmation.
     """
@@ -138,7 +137,7 @@ class Console:
     def __init__(self, settings: Settings, events: EventLog) -> None:
         data_directory = Path(settings.process.data_directory)
         self.settings_now = settings
-        self.database = SharedDatabase(settings.database_address, events) if is_clustered(settings) else None
+        self.stores = open_stores(settings, events)
         self.pace = Pace(events)
         self._index_path = data_directory / "console.db"
         self._live_streams = LiveStreams(events)
@@ -149,10 +148,10 @@ class Console:
             age=timedelta(seconds=settings.log.history_age),
             on_events=self._live_streams.publish_events,
             outbox=settings.queues.rabbitmq_outbox,
-            sharing=HistorySharing(settings, events, is_console=True) if shares_history(settings) else None,
+            exchange=self.stores.open_history_exchange(events, is_console=True),
         )
         queues = QueueMonitor(settings, self.pace)
-        self._state = ConsoleState(settings, TrafficStats(), queues, history, ResourceMonitor(settings), self.database)
+        self._state = ConsoleState(settings, TrafficStats(), queues, history, ResourceMonitor(settings), self.stores)
         self._chart_store = ChartStore(self._state.traffic, data_directory / "console.rings")
         self._cluster_stats = ClusterStats(self._state.queues.broker, settings, self._on_frame)
         self._frame_server = FrameServer(Path(settings.process.run_directory), self._cluster_stats.add_local_frame)
@@ -171,10 +170,9 @@ class Console:
         self.mail = MailActions(self._state, self.message_queries, self.changes.record)
         self.suppressed = SuppressionService(settings.database_address)
         self.uploads = Uploads()
-        self.jobs: list[Callable[[], Coroutine[Any, Any, None]]] = []
         self.identity = IdentityStatus(self._state, settings, self.keys)
         self._health = HealthMonitor(self._state, events)
-        self._backfill = Backfill(self._state.traffic, history.replies, data_directory / "history", history.sharing)
+        self._backfill = Backfill(self._state.traffic, history.replies, data_directory / "history", history.exchange)
         self._dead_letter_cache: tuple[float, list[DeadLetterGroup]] = (-DEAD_LETTER_CACHE_S, [])
         self._tasks = BackgroundTasks(events)
 
@@ -187,13 +185,13 @@ class Console:
         self._chart_store.restore()
         await self._frame_server.start()
         self._state.history.start()
-        self._state.quotas.start()
+        self.stores.start()
         self.pace.every(REFRESH_INTERVAL_S, self._refresh)
         self.pace.every(DNS_POLL_INTERVAL_S, self.identity.refresh)
         if self.settings_now.feedback.feedback_address:
             self.pace.every(COMPLAINT_INTERVAL_S, lambda: self.report("feedback"), delay_s=5, ignore=(TimeoutError,))
         DepartureWatcher(self._state, self.message_queries).start(self.pace)
-        for job in self._state.queues.run, self._live_streams.run, self._chart_store.run, *self.jobs:
+        for job in self._state.queues.run, self._live_streams.run, self._chart_store.run:
             self._tasks.keep_running(job)
         self._tasks.keep_running(lambda: self._health.run(self.pace))
         self._tasks.start(self._backfill.run())  # a restart would count the replies again
@@ -212,9 +210,7 @@ class Console:
         self._frame_server.close()
         await self.pace.stop()
         await self._tasks.stop()
-        await self._state.quotas.close()
-        if self.database is not None:
-            await self.database.close()
+        await self.stores.close()
         await asyncio.to_thread(self._chart_store.save)
         await asyncio.to_thread(self._state.history.close)
 
@@ -296,11 +292,11 @@ class Console:
             rules = build_live_rules(await self._rules.read(*LIMIT_RULE_TYPES), utc_now)
             source_ips = sorted(self._state.traffic.counts_by_source(site))
             default_connections = self.settings_now.deliver.delivery_connections_per_site
-            gauges = self._state.gauges() if self.database is None else await ShareStore(self.database).read_usage()
+            usage = await self.stores.read_limit_usage(self._state.gauges() or LimitUsage())
             backlog = self._state.history.digest.sites.get(site)
             is_held = backlog is not None and "throttle" in backlog.causes
-            limits = get_limit_usage(rules, gauges, site, source_ips, default_connections, is_held=is_held)
-            warm_ups = get_warm_up_usage(rules, gauges, site, source_ips)
+            limits = get_limit_usage(rules, usage, site, source_ips, default_connections, is_held=is_held)
+            warm_ups = get_warm_up_usage(rules, usage, site, source_ips)
         return build_site_details(self._state, site, limits, warm_ups, now, span, pauses)
 
     async def replies(self, site: str) -> list[ReplyGroup]:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
 
-from mtaq.cluster.database import SharedDatabase
-from mtaq.cluster.quotas import open_quota_store
+from mtaq.cluster.stores import Stores
 from mtaq.config import Settings
 from mtaq.console.health.expiry import ResourceMonitor
 from mtaq.console.mail.history_reader import HistoryReader
@@ -29,7 +27,7 @@ class ConsoleState:
         queues: Queue depths.
         history: Statistics from the message history.
         resources: Certificate expiry and disk space.
-        database: The cluster's database; ``None`` on a single host.
+        quotas: The usage of sender quotas.
         rules: Rules by type, refreshed every few seconds.
         site_ranking: The time and result of the last ``sites.rank_sites``.
         complaints: The headline of the latest feedback report.
@@ -41,21 +39,17 @@ class ConsoleState:
     queues: QueueMonitor
     history: HistoryReader
     resources: ResourceMonitor
-    database: SharedDatabase | None = None
+    stores: Stores
+    quotas: QuotaStore = field(init=False)
     rules: Mapping[str, Sequence[Rule]] = field(default_factory=dict)
     site_ranking: tuple[int, list[str]] = (0, [])
     complaints: Headline | None = None
     settings_in_force: Settings | None = None
     _gauges: SharedCounters | None = None
 
-    @cached_property
-    def quotas(self) -> QuotaStore:
-        """The store that tracks sender quota usage."""
-        return open_quota_store(
-            self.settings,
-            self.database,
-            self.queues.broker,
-            has_quotas=lambda: has_quotas(self.rules.get("sender_permissions", ())),
+    def __post_init__(self) -> None:
+        self.quotas = self.stores.open_quotas(
+            self.queues.broker, has_quotas=lambda: has_quotas(self.rules.get("sender_permissions", ()))
         )
 
     def gauges(self) -> SharedCounters | None:
@@ -66,7 +60,7 @@ class ConsoleState:
     def workers(self, now: int) -> list[ProcessStatus]:
         """Return this instance's mail workers that reported recently, or the whole cluster's if it has no workers."""
         nodes = self.traffic.nodes(now)
-        cluster = [process for node in nodes.values() for process in node] if self.database else []
+        cluster = [process for node in nodes.values() for process in node] if self.stores.is_cluster else []
         processes = nodes.get(self.settings.process.server_id, cluster)
         return [
             process for process in processes if process.broker is not None and now - process.seen_at <= SILENT_AFTER_S

@@ -13,41 +13,34 @@ from typing import Any
 from mtaq.broker.health import BrokerHealth, connect_with_retry
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import create_broker, declare_named_queue
-from mtaq.cluster.database import is_clustered
-from mtaq.cluster.idempotency import SharedIdempotencyKeys
-from mtaq.cluster.shares.local import LocalShares
+from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.config.process import GRACE_S
-from mtaq.deliver.cluster import Cluster
 from mtaq.deliver.contents import ContentLoader
 from mtaq.deliver.delays.auto_requeue import AutoRequeuer
 from mtaq.deliver.delays.release import ReleasePolicy
-from mtaq.deliver.journal import DeliveryJournal
 from mtaq.deliver.names import DeliveryNames
-from mtaq.deliver.other_instances import PeerInstances
+from mtaq.deliver.routing.hosts import ClusterHosts
 from mtaq.deliver.routing.router import NetworkContext
 from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.senders import is_sender_credible, is_trusted
 from mtaq.deliver.service import DeliveryResources, DeliveryService
 from mtaq.deliver.store_sweep import sweep_store
+from mtaq.deliver.stores import open_delivery_stores
 from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.deliver.tls.setup import TlsManager
 from mtaq.dns.resolver import create_resolver
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.feedback.service import PRUNE_INTERVAL_S, FeedbackService
-from mtaq.localdb.claims import Claims
-from mtaq.localdb.idempotency import IdempotencyKeys
-from mtaq.localdb.journal import Journal
 from mtaq.model.queue_message import BrokerState
 from mtaq.model.times import utc_now
 from mtaq.net.addresses import is_local_ip, is_private, list_host_ips, local_networks
 from mtaq.net.slots import open_slots
 from mtaq.state.hostnames import Hostnames
 from mtaq.state.refresh_tokens import RefreshTokenStore
-from mtaq.state.state import ANNOUNCE_TIMEOUT_S, create_state
+from mtaq.state.state import create_state
 from mtaq.store.content import open_message_store
-from mtaq.telemetry.event_types import JOURNAL_LOST, JOURNAL_RESTORED
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.tasks import BackgroundTasks
 
@@ -70,37 +63,18 @@ class DeliveryWorker:
         self._hostnames = Hostnames(self._state)
         self._exit_stack = stack = AsyncExitStack()
         run_directory, data_directory = Path(settings.process.run_directory), Path(settings.process.data_directory)
-        journal_directory, keys_directory = data_directory / "journal", data_directory / "idempotency"
-        journal_directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._journal = Journal(journal_directory, on_state=self._log_journal_state)
         self._counters = stack.enter_context(closing(DeliveryCounters(run_directory, data_directory)))
         self._slots = stack.enter_context(closing(open_slots(settings, "out")))
-        self._claims = stack.enter_context(closing(Claims(journal_directory / "claims")))
         self._store = open_message_store(settings.storage)
         if self._store is not None:
             stack.push_async_callback(self._store.close)
-        self._cluster: Cluster | None = None
-        self._peers: PeerInstances
-        self._delivery_journal: DeliveryJournal
-        self._idempotency_keys: IdempotencyKeys
-        if is_clustered(settings):
-            shares = self._counters.shares = LocalShares(run_directory, self._slots, self._counters.daily_counts)
-            self._cluster = Cluster(
-                settings, self._broker, events, journal=self._journal, claims=self._claims, shares=shares
-            )
-            stack.push_async_callback(self._cluster.leave)
-            self._delivery_journal, self._peers = self._cluster.journal, self._cluster.journal.peers
-            self._idempotency_keys = SharedIdempotencyKeys(keys_directory, self._cluster.database, is_first=is_first)
-        else:
-            exchange = settings.state.cluster_exchange
-            announce = partial(self._broker.broadcast, exchange, timeout_s=ANNOUNCE_TIMEOUT_S) if exchange else None
-            self._peers = PeerInstances(journal_directory, announce)
-            self._delivery_journal = DeliveryJournal(self._journal, self._claims, self._peers.may_have_sent)
-            self._idempotency_keys = IdempotencyKeys(keys_directory)
-        stack.push_async_callback(self._idempotency_keys.close)
-        stack.push_async_callback(self._journal.close)
-        if self._cluster is not None:
-            stack.push_async_callback(self._cluster.journal.stop)
+        stores = open_stores(settings, events)
+        stack.push_async_callback(stores.close)
+        self._stores = open_delivery_stores(
+            stores, settings, self._broker, events,
+            slots=self._slots, daily_counts=self._counters.daily_counts, is_first=is_first,
+        )  # fmt: skip
+        self._counters.shares = self._stores.shares
         stack.push_async_callback(self._broker.close)
         stack.push_async_callback(self._state.stop)
         self._service: DeliveryService | None = None
@@ -121,16 +95,12 @@ class DeliveryWorker:
 
     def describe_obstacle(self) -> str:
         """Return why this worker cannot deliver although its broker is up, or an empty string."""
-        if self._journal.state is BrokerState.DOWN and not (self._cluster and self._cluster.journal.is_writable):
-            return "the journal cannot be written"
-        if self._cluster is not None and not self._cluster.has_share:
-            return "this host cannot get its share of the delivery limits from PostgreSQL"
-        return self._broker.describe_consumer_failure(self._settings.queues.rabbitmq_outbox)
+        outbox = self._settings.queues.rabbitmq_outbox
+        return self._stores.describe_obstacle() or self._broker.describe_consumer_failure(outbox)
 
     async def start(self) -> None:
         """Open the local journal and idempotency key store."""
-        await self._journal.start()
-        await self._idempotency_keys.start()
+        await self._stores.start()
 
     async def queues_ready(self) -> None:
         """Connect to the broker, load the rules, and start delivering.
@@ -144,7 +114,7 @@ class DeliveryWorker:
         settings, resolver = self._settings, create_resolver(self._settings)
         if settings.reception.smtp_hostname is None:
             await self._hostnames.resolve([*list_host_ips(), *settings.deliver.smtp_default_ips], resolver)
-        queues, hosts = settings.queues, await self._cluster.join() if self._cluster else None
+        queues, hosts = settings.queues, await self._join_cluster()
         tls = TlsManager(
             settings,
             resolver=resolver,
@@ -157,9 +127,9 @@ class DeliveryWorker:
         )
         resources = DeliveryResources(
             broker=self._broker,
-            journal=self._delivery_journal,
+            journal=self._stores.journal,
             content_loader=ContentLoader(self._store, settings.storage, events=self._events, clock=utc_now),
-            idempotency_keys=self._idempotency_keys,
+            idempotency_keys=self._stores.idempotency_keys,
             slots=self._slots,
             counters=self._counters,
             rules=self._state.rules,
@@ -201,7 +171,7 @@ class DeliveryWorker:
         stack.push_async_callback(tls.stop)
         service.start()
         stack.push_async_callback(service.stop, GRACE_S)
-        stack.push_async_callback(self._peers.announce_shutdown)
+        stack.push_async_callback(self._stores.peers.announce_shutdown)
         self._service = service
         self._reload_callbacks += [lambda settings: service.reload(settings.deliver), tls.reload]
         requeuer = self._build_auto_requeuer()
@@ -213,6 +183,14 @@ class DeliveryWorker:
         if self._store is not None and settings.storage.storage_policy != "none" and self._is_first_worker:
             tasks.start(sweep_store(self._store, self._broker, settings, self._events))
         tasks.keep_running(self._watch_broker)
+
+    async def _join_cluster(self) -> ClusterHosts | None:
+        """Return the cluster's hosts, or ``None`` if the relay is limited to this one."""
+        if (membership := await self._stores.join()) is None:
+            return None
+        hosts = ClusterHosts(self._settings, membership.ip_owners, membership.lease, self._broker, self._events)
+        await hosts.join()
+        return hosts
 
     async def _watch_broker(self) -> None:
         """Probe for confirms. Delivery does not wait for this, since only delivering can clear a resource alarm."""
@@ -251,10 +229,8 @@ class DeliveryWorker:
         await self._exit_stack.aclose()
 
     def _on_broadcast(self, body: bytes) -> None:
-        if self._cluster is not None and self._cluster.handle_broadcast(body):
-            return
-        self._state.on_change_notification(body)
-        self._peers.handle_announcement(body)
+        if not self._stores.handle_broadcast(body):
+            self._state.on_change_notification(body)
 
     def _build_auto_requeuer(self) -> AutoRequeuer:
         rules = self._state.rules
@@ -277,12 +253,6 @@ class DeliveryWorker:
         )
         rules.on_change(requeuer.on_rules_changed)
         return requeuer
-
-    def _log_journal_state(self, state: BrokerState, reason: str) -> None:
-        if state is BrokerState.UP:
-            self._events.write(JOURNAL_RESTORED)
-        else:
-            self._events.write(JOURNAL_LOST, reason=reason)
 
     def _ehlo_name(self, source: str | None) -> str:
         configured_name = source and self._hostnames.configured_name(source)

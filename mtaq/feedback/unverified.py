@@ -7,11 +7,13 @@ host. The report's JSON depends on a short search of the history.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from pathlib import Path
 from typing import Any
 
-from mtaq.cluster.history import SYNC_INTERVAL_S, download_history, shares_history
+from mtaq.cluster.database import DatabaseUnavailable
+from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.feedback.classify import classify_report, list_reported_recipients
 from mtaq.feedback.sealing import PropertySealer
@@ -70,11 +72,18 @@ class UnverifiedLinker:
     async def _wait_for_history(self) -> None:
         """Wait for recent events, since a bounce can be faster than the history, and for those of other hosts."""
         await asyncio.sleep(1.2 * WRITE_INTERVAL_S)
-        if shares_history(self._settings):
-            await asyncio.sleep(2 * SYNC_INTERVAL_S)
+        if delay_s := open_stores(self._settings).history_delay_s:
+            await asyncio.sleep(2 * delay_s)
             if self._download is None or self._download.done():
-                self._download = start_in_thread(lambda: asyncio.run(download_history(self._settings)))
+                self._download = start_in_thread(lambda: asyncio.run(self._download_history()))
             await asyncio.wait([self._download], timeout=DOWNLOAD_TIMEOUT_S)
+
+    async def _download_history(self) -> None:
+        """Copy the other hosts' history once, if possible. File access blocks, so this needs its own event loop."""
+        async with open_stores(self._settings) as stores:
+            if (history := stores.open_history_sync()) is not None:
+                with contextlib.suppress(DatabaseUnavailable, OSError):
+                    await history.sync()
 
     async def _search(self, link: Record) -> Record | None:
         now, reserved_s = time.monotonic(), SEARCH_TIMEOUT_S / SEARCH_TIME_SHARE

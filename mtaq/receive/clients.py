@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from mtaq.cluster.logins import FailureCounts, SharedLoginFailures
 from mtaq.limits.clients import client_key
+from mtaq.localdb.logins import LoginFailureStore
 from mtaq.model.message import ConnectionInfo
 from mtaq.model.reply import Reply
 from mtaq.net.addresses import is_internal
@@ -32,7 +32,7 @@ class AbuseTracker:
     """Counts failed logins and abusive sessions per client."""
 
     def __init__(
-        self, *, counts: CountTable, state: State, now: Callable[[], float], shared: SharedLoginFailures | None = None
+        self, *, counts: CountTable, state: State, now: Callable[[], float], failures: LoginFailureStore
     ) -> None:
         """Create a tracker.
 
@@ -40,10 +40,10 @@ class AbuseTracker:
             counts: This instance's counters, with a window of ``WINDOW_S`` seconds.
             state: The rules that blocks are added to.
             now: The clock for *counts*, in seconds.
-            shared: The failed logins on all hosts; ``None`` outside a cluster.
+            failures: Adds the failed logins on other hosts.
         """
         self._counts = counts
-        self._shared_failures = shared
+        self._failures = failures
         self._state = state
         self._now = now
 
@@ -60,10 +60,7 @@ class AbuseTracker:
         """Like ``is_locked_out``, including the failures on other hosts."""
         if self.is_locked_out(ip, user, max_failures=max_failures):
             return True
-        return (
-            self._shared_failures is not None
-            and max(await self._shared_failures.count(client_key(ip), user)) >= max_failures
-        )
+        return max(await self._failures.count(client_key(ip), user)) >= max_failures
 
     async def record_failed_login(
         self, ip: str, user: str, password_digest: bytes, *, max_failures: int, block: bool, password: str = ""
@@ -79,11 +76,7 @@ class AbuseTracker:
         self._counts.add(user_key, now=now)
         is_new_credential = self._counts.add(b"attempt " + password_digest + user_key, now=now) == 1
         failure_count = self._counts.add(_make_counter_key(b"login ", ip), now=now) if is_new_credential else 0
-        cluster_counts = (
-            FailureCounts()
-            if self._shared_failures is None
-            else await self._shared_failures.add(client_key(ip), user, password)
-        )
+        cluster_counts = await self._failures.add(client_key(ip), user, password)
         failure_count = max(failure_count, cluster_counts.distinct)
         if failure_count >= max_failures and block:
             await self._block_client(ip, f"{failure_count} failed logins")

@@ -12,9 +12,7 @@ from typing import Any
 from mtaq.broker.health import BrokerHealth, connect_with_retry
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import broker_max_bytes, create_broker
-from mtaq.cluster.database import SharedDatabase, is_clustered
-from mtaq.cluster.logins import SharedLoginFailures
-from mtaq.cluster.quotas import open_quota_store
+from mtaq.cluster.stores import open_stores
 from mtaq.config import ReceiveOptions, Settings
 from mtaq.config.logins import AuthBackendConfig
 from mtaq.config.process import GRACE_S
@@ -86,14 +84,9 @@ class ReceiveWorker:
         run_directory = Path(settings.process.run_directory)
         self._rates = CountTable(run_directory / "rates", window_s=60)
         self._abuse_counts = CountTable(run_directory / "misdeeds", window_s=ABUSE_WINDOW_S)
-        self._database: SharedDatabase | None = None
-        self._login_failures: SharedLoginFailures | None = None
-        if is_clustered(settings):
-            self._database = SharedDatabase(settings.database_address, events)
-            self._login_failures = SharedLoginFailures(self._database, "smtp", window_s=ABUSE_WINDOW_S)
-        self._quotas = open_quota_store(
-            settings,
-            self._database,
+        self._stores = open_stores(settings, events)
+        self._login_failures = self._stores.open_login_failures("smtp", window_s=ABUSE_WINDOW_S)
+        self._quotas = self._stores.open_quotas(
             self._broker,
             has_quotas=lambda: has_quotas(self._state.rules.tables.get("sender_permissions", {}).values()),
         )
@@ -152,7 +145,7 @@ class ReceiveWorker:
                 state=self._state,
                 rates=self._rates,
                 abuse_counts=self._abuse_counts,
-                shared_login_failures=self._login_failures,
+                login_failures=self._login_failures,
                 domains=DomainCheck(self._resolver),
                 store=self._store,
                 senders=SenderGuard(self._state.rules, self._quotas),
@@ -181,9 +174,7 @@ class ReceiveWorker:
         await asyncio.gather(connect_with_retry(self._broker, self._events), self._state.start())
         subscribe_to_changes(self._settings, self._broker, self._state)
         await self._feedback.start()
-        self._quotas.start()
-        if self._login_failures is not None:
-            self._tasks.keep_running(self._login_failures.run)
+        self._stores.start()
         await self._broker_health.open()
         self._tasks.keep_running(self._broker_health.watch)
         assert self._service is not None
@@ -220,9 +211,7 @@ class ReceiveWorker:
             await self._hooks.close()
         for authenticator in self._authenticators.values():
             await authenticator.close()
-        await self._quotas.close()
-        if self._database is not None:
-            await self._database.close()
+        await self._stores.close()
         await self._state.stop()
         await self._broker.close()
         if self._store is not None:

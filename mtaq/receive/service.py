@@ -19,10 +19,10 @@ from typing import Any, Final, TypeVar
 
 from mtaq.broker.health import BrokerHealth
 from mtaq.broker.port import Broker
-from mtaq.cluster.logins import SharedLoginFailures
 from mtaq.feedback.incoming import IncomingFeedback
 from mtaq.feedback.unverified import UnverifiedLinker
 from mtaq.limits.memory import MemoryBudget
+from mtaq.localdb.logins import LoginFailureStore
 from mtaq.model.errors import StoreError
 from mtaq.model.reply import Reply
 from mtaq.net.certificates import ServerTls
@@ -104,7 +104,7 @@ class ServerResources:
         state: The runtime rules.
         rates: Messages per minute, by client.
         abuse_counts: Failed logins and abusive sessions, by client.
-        shared_login_failures: Failed logins on all hosts; ``None`` outside a cluster.
+        login_failures: Failed logins, including those on other hosts.
         domains: Validates envelope domains.
         memory: This process's memory budget for content.
         store: The message store, if it is used for inbound mail.
@@ -122,7 +122,7 @@ class ServerResources:
     state: State
     rates: CountTable
     abuse_counts: CountTable
-    shared_login_failures: SharedLoginFailures | None = None
+    login_failures: LoginFailureStore
     domains: DomainCheck
     memory: MemoryBudget
     store: MessageStore | None = None
@@ -163,7 +163,7 @@ class SmtpServer:
             counts=shared_resources.abuse_counts,
             state=shared_resources.state,
             now=shared_resources.now,
-            shared=shared_resources.shared_login_failures,
+            failures=shared_resources.login_failures,
         )
         self.logins = AuthHandler(abuse_tracker=self._abuse_tracker, events=shared_resources.events)
         rejected_mail = RejectedMailSaver(

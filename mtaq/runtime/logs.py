@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
 
-from mtaq.cluster.history import history_limits
+from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.model.errors import ConfigError
 from mtaq.model.extras import describe_missing_extra
@@ -38,7 +38,7 @@ def start_history(
 ) -> HistoryWriter:
     """Start writing this process's events to the message history. The caller must close the returned writer."""
     options = settings.log
-    history_writer = HistoryWriter(history_directory(settings), process, history_limits(settings), clock)
+    history_writer = HistoryWriter(history_directory(settings), process, open_stores(settings).history_limits, clock)
     if options.traces_endpoint is not None:
         history_writer.listeners.append(
             _create_trace_exporter(options.traces_endpoint, node=settings.process.server_id)

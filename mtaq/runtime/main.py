@@ -10,9 +10,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from mtaq.broker.setup import create_broker, prepare_queues
-from mtaq.cluster.database import is_clustered
-from mtaq.cluster.history import HistorySharing
 from mtaq.cluster.stats import StatsRelay, stats_exchange
+from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.model.times import utc_now
 from mtaq.net.control_socket import ControlSocket
@@ -54,8 +53,9 @@ async def supervise(
     events = open_log(settings, clock=utc_now)
     run_directory = Path(settings.process.run_directory)
     registries = {role: WorkerNumbers(run_directory, role) for role in roles}
-    history_sharing = HistorySharing(settings, events) if is_clustered(settings) else None
-    stats_relay = start_stats_relay(settings)
+    stores = open_stores(settings, events)
+    history_exchange = stores.open_history_exchange(events)
+    stats_relay = start_stats_relay(settings) if stores.is_cluster else None
     supervisor = Supervisor(
         settings,
         worker_numbers={role: registries[role].reserve(settings.process.smtp_threads) for role in roles},
@@ -76,16 +76,14 @@ async def supervise(
     relay = None if stats_relay is None else stats_relay.add
     tasks = BackgroundTasks(events)
     tasks.start(stream_stats(events, run_directory, name, relay=relay))
-    if history_sharing is not None:
-        history_sharing.start()
+    history_exchange.start()
     status = None
     try:
         status = await supervisor.run()
         return status
     finally:
         await tasks.stop()
-        if history_sharing is not None:
-            await asyncio.to_thread(history_sharing.close)
+        await asyncio.to_thread(history_exchange.close)
         if stats_relay is not None:
             await stats_relay.close(is_clean=status == exits.OK)
         await control_socket.close()
@@ -96,9 +94,9 @@ async def supervise(
 
 
 def start_stats_relay(settings: Settings) -> StatsRelay | None:
-    """Start sending statistics to the other hosts' consoles, if this instance is part of a cluster."""
+    """Start sending statistics to the other hosts' consoles, if the broker can reach any."""
     exchange = settings.state.cluster_exchange
-    if not is_clustered(settings) or exchange is None or settings.queues.rabbitmq_address[0].startswith("embedded:"):
+    if exchange is None or settings.queues.rabbitmq_address[0].startswith("embedded:"):
         return None
     return StatsRelay(create_broker(settings, "supervisor"), stats_exchange(exchange))
 

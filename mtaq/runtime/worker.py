@@ -258,13 +258,13 @@ def build_report(service: ReceiveWorker | DeliveryWorker, events: EventLog) -> d
 
 async def watch_peers(service: ReceiveWorker | DeliveryWorker, settings: Settings, events: EventLog, role: str) -> None:
     """Once the service is up, look for processes that use a different database or store, or our ``server-id``."""
-    from mtaq.cluster.database import is_clustered
     from mtaq.cluster.lease import read_instance_id
+    from mtaq.cluster.stores import open_stores
     from mtaq.state.peers import PeerWatch
 
     while service.broker_state is not BrokerState.UP:  # noqa: ASYNC110 - the state has no event to wait for
         await asyncio.sleep(POLL_INTERVAL_S)
-    instance = read_instance_id(Path(settings.process.run_directory)) if is_clustered(settings) else ""
+    instance = read_instance_id(Path(settings.process.run_directory)) if open_stores(settings).is_cluster else ""
     await PeerWatch(settings, service.broker, events, role, instance).run()
 
 

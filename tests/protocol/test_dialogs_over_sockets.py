@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import trustme
 
+from mtaq.localdb.logins import LoginFailureStore
 from mtaq.model.decision import Decision, accept
 from mtaq.model.login import AuthVerdict
 from mtaq.model.queue_message import BrokerState, QueueMessage
@@ -194,7 +195,7 @@ async def connected(
         IntakeOptions(inbox="inbox", server_id="test", broker_max_bytes=None),
         facilities(broker, ConnectionSlots(directory / "slots", 10), event_log()[0]), slot_wait_s=1,
     )  # fmt: skip
-    misdeeds = AbuseTracker(counts=Counts(), state=State(), now=lambda: 0.0)
+    misdeeds = AbuseTracker(counts=Counts(), state=State(), now=lambda: 0.0, failures=LoginFailureStore())
     service.logins = AuthHandler(abuse_tracker=misdeeds, events=event_log()[0], failure_delay_s=0)
     policy = DialogPolicy(dialog, "127.0.0.1" if header else "")
     tls = ServerTls(TlsOptions(certificate=pem, key=pem), events=event_log()[0])

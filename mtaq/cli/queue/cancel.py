@@ -17,7 +17,7 @@ from mtaq.cli.queue.helpers import run_with_broker
 from mtaq.cli.shared_history import refresh_history
 from mtaq.cli.terminal import sanitize_text
 from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
-from mtaq.cluster.history import shares_history
+from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
@@ -106,7 +106,8 @@ def _find_pending(settings: Settings, request: CancelRequest) -> list[PendingMes
     inbox, outbox = settings.queues.rabbitmq_inbox, settings.queues.rabbitmq_outbox
 
     def summarize_events(events: Iterable[Record]) -> list[Record]:
-        return fold_pending(order_events(events) if shares_history(settings) else events, utc_now(), inbox, outbox)
+        has_other_hosts = open_stores(settings).history_delay_s > 0
+        return fold_pending(order_events(events) if has_other_hosts else events, utc_now(), inbox, outbox)
 
     refresh_history(settings)
     if query is None:

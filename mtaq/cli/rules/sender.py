@@ -10,8 +10,8 @@ import sys
 from mtaq.cli.helpers import add_command, print_rows, read_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import load_or_exit
-from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase, is_clustered
-from mtaq.cluster.quotas import open_quota_store
+from mtaq.cluster.database import DatabaseUnavailable
+from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, ConfigError
 from mtaq.model.times import utc_now
@@ -57,11 +57,5 @@ def _show_quota_usage(args: argparse.Namespace, rule_type: RuleType) -> int:
 
 
 async def _read_statuses(rules: LiveRules, settings: Settings) -> list[QuotaStatus]:
-    database = SharedDatabase(settings.database_address) if is_clustered(settings) else None
-    quotas = open_quota_store(settings, database)
-    try:
-        return list_quota_status(rules, await quotas.all_usage())
-    finally:
-        await quotas.close()
-        if database is not None:
-            await database.close()
+    async with open_stores(settings) as stores:
+        return list_quota_status(rules, await stores.open_quotas().all_usage())

@@ -48,14 +48,12 @@ async def _forget(settings: Settings, ips: list[str]) -> list[str]:
     Raises:
         ValueError: One of the IPs still belongs to a running host. Nothing was changed.
     """
-    from mtaq.cluster.database import SharedDatabase
-    from mtaq.cluster.ip_owners import IpOwners, relay_name
+    from mtaq.cluster.stores import open_stores
 
-    if (relay := relay_name(settings)) is None:
-        raise ConfigError("source IPs are tracked only in a cluster (PostgreSQL and RabbitMQ)", key="database-address")
-    database = SharedDatabase(settings.database_address)
-    try:
-        owners = IpOwners(database, relay)
+    async with open_stores(settings) as stores:
+        if (owners := stores.open_ip_owners()) is None:
+            problem = "source IPs are tracked only in a cluster (PostgreSQL and RabbitMQ)"
+            raise ConfigError(problem, key="database-address")
         holders, known_ips = await owners.read()
         for ip in ips:
             if any(holder.is_alive and holder.ips.find(ip) for holder in holders):
@@ -64,5 +62,3 @@ async def _forget(settings: Settings, ips: list[str]) -> list[str]:
         for entry in entries.values():
             await owners.forget(entry)
         return list(entries)
-    finally:
-        await database.close()

@@ -21,7 +21,7 @@ from mtaq.cli.terminal import sanitize_text
 from mtaq.cli.trace.log_search import list_rotated_files, search
 from mtaq.cli.trace.output import print_traces
 from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
-from mtaq.cluster.history import SYNC_INTERVAL_S, shares_history
+from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.deliver.delays.parking import UNTIL_HEADER
 from mtaq.deliver.delays.requeue import QueuedMail
@@ -71,7 +71,7 @@ def _run_trace(args: argparse.Namespace) -> int:
         shared_history.refresh()
         history = find_traces(directory, query, limit=MAX_TRACES)
         if not history.traces:  # a very recent event may not have been written yet
-            time.sleep(1.2 * WRITE_INTERVAL_S + (1.2 * SYNC_INTERVAL_S if shares_history(settings) else 0))
+            time.sleep(1.2 * (WRITE_INTERVAL_S + open_stores(settings).history_delay_s))
             shared_history.refresh()
             history = find_traces(directory, query, limit=MAX_TRACES)
         can_read_rules = not shared_history.is_database_down  # an outage must not hide the local history

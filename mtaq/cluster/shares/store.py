@@ -14,6 +14,7 @@ import orjson
 
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.shares.records import DAILY_PREFIX, PermitPool
+from mtaq.localdb.limit_usage import LimitUsage
 from mtaq.net.slots import make_tag
 from mtaq.storage import catalogue
 
@@ -85,18 +86,29 @@ class Snapshot(NamedTuple):
     records: dict[str, tuple[int, str]]
 
 
-class ClusterUsage:
+class ClusterUsage(LimitUsage):
     """How much of each limit all instances together are using, as of their last reports."""
 
     def __init__(self, by_tag: Mapping[str, int]) -> None:
         self._by_tag = by_tag
 
-    def count(self, counter: bytes) -> int:
-        """Return the cluster-wide usage of one limit's counter.
+    def count_connections(self, counter: bytes) -> int:
+        """See ``LimitUsage.count_connections``."""
+        return self._count(counter)
 
-        Depending on the type of limit, this is the number of open connections, the last minute's total or today's
-        total.
-        """
+    def count_today(self, counter: bytes) -> int:
+        """See ``LimitUsage.count_today``."""
+        return self._count(counter)
+
+    def count_last_minute(self, name: str, counter: bytes, amount: float) -> int:
+        """See ``LimitUsage.count_last_minute``."""
+        return self._count(counter)
+
+    def saturation(self, name: str, counter: bytes, amount: float) -> float:
+        """Return the fraction of the limit that is used."""
+        return self._count(counter) / amount
+
+    def _count(self, counter: bytes) -> int:
         return self._by_tag.get(make_tag(counter).hex(), 0)
 
 

@@ -1,4 +1,4 @@
-"""Route classes that run a POST only once per ``Idempotency-Key``; see ``idempotency_store``."""
+"""Route classes that run a POST only once per ``Idempotency-Key``; see ``mtaq.localdb.api_requests``."""
 
 from __future__ import annotations
 
@@ -12,11 +12,15 @@ import orjson
 from fastapi import Header, Request, Response
 from fastapi.routing import APIRoute
 
-from mtaq.console.api.idempotency_store import IDEMPOTENCY_HEADER, RequestStore, StoredResponse
+from mtaq.cluster.database import DatabaseUnavailable
 from mtaq.console.auth.viewer import viewer
+from mtaq.console.problems import FieldError
 from mtaq.console.submit import MAX_RECIPIENTS
+from mtaq.localdb.api_requests import RequestStore, StoredResponse
+from mtaq.localdb.group_commit import DiskError
 from mtaq.model.coercion import coerce_address
 
+IDEMPOTENCY_HEADER = "Idempotency-Key"
 MAX_KEY_LENGTH = 200
 
 IdempotencyKey = Annotated[
@@ -60,7 +64,7 @@ class IdempotentRoute(APIRoute):
                 request_id = hashlib.sha256(
                     ascii((caller.name, caller.is_api_client, key, recipient)).encode()
                 ).digest()
-            stored_response = await store.begin(request_id, content, legacy_id)
+            stored_response = await begin_request(store, request_id, content, legacy_id)
             if stored_response is not None:
                 return Response(stored_response.body, stored_response.status, media_type="application/json")
             try:
@@ -78,6 +82,36 @@ class SharedKeyRoute(IdempotentRoute):
     """A route with per-recipient idempotency keys, so that all copies of a newsletter can share a key."""
 
     shares_keys = True
+
+
+async def begin_request(
+    store: RequestStore, request_id: bytes, content: bytes, legacy_id: bytes | None = None
+) -> StoredResponse | None:
+    """Mark a request as started, or return the stored response if it is a retry; see ``RequestStore.begin``.
+
+    Raises:
+        FieldError: The key was used with another body, the earlier request has no response, or storage failed.
+    """
+    digest = hashlib.sha256(content).digest()
+    try:
+        earlier_request = await store.begin(request_id, digest, legacy_id)
+    except (DiskError, DatabaseUnavailable) as error:
+        text = f"The request was not run: its idempotency key cannot be stored ({error}). Try again later."
+        raise FieldError(IDEMPOTENCY_HEADER, text, 503) from error
+    if earlier_request is None:
+        return None
+    if earlier_request.digest != digest:
+        raise FieldError(IDEMPOTENCY_HEADER, "This key was already used for a different request. Use a new key.")
+    if earlier_request.status is not None and earlier_request.response is not None:
+        return StoredResponse(earlier_request.status, earlier_request.response)
+    if earlier_request.is_running:
+        raise FieldError(IDEMPOTENCY_HEADER, "The same request is still in progress. Retry to get its response.", 409)
+    raise FieldError(
+        IDEMPOTENCY_HEADER,
+        "The console was restarted during this request, so the request may have completed. Check before retrying "
+        "with a new key.",
+        409,
+    )
 
 
 def _normalize_message(body: bytes) -> tuple[str, bytes]:

@@ -11,13 +11,13 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request, Response
 from fastapi.responses import RedirectResponse
 
-from mtaq.cluster.logins import SharedLoginFailures
 from mtaq.config.console import ConsoleOptions
 from mtaq.console.auth.access import viewer_for_user
 from mtaq.console.auth.sessions import SESSION_COOKIE, SESSION_TTL_S, Sessions
 from mtaq.console.problems import problem_response
 from mtaq.console.proxy import get_cookie_options, public_path, safe_redirect_path
 from mtaq.console.standalone_pages import render_standalone_page
+from mtaq.localdb.logins import LoginFailureStore
 from mtaq.model.login import AuthVerdict
 from mtaq.smtpauth.build import build_authenticator
 from mtaq.telemetry.event_types import (
@@ -55,12 +55,9 @@ class LoginFailures:
 
 
 def build_login_router(
-    options: ConsoleOptions, sessions: Sessions, events: EventLog, shared_failures: SharedLoginFailures | None = None
+    options: ConsoleOptions, sessions: Sessions, events: EventLog, failure_store: LoginFailureStore
 ) -> APIRouter:
-    """Build the ``/login`` and ``/logout`` routes.
-
-    In a cluster, *shared_failures* counts the failed logins on all consoles.
-    """
+    """Build the ``/login`` and ``/logout`` routes. *failure_store* adds the failed logins on other consoles."""
     router, failures = APIRouter(), LoginFailures()
     authenticator = build_authenticator(
         options.www_auth, clock=time.monotonic, scram_secret=secrets.token_bytes(32), cache_ttl_s=0,
@@ -77,7 +74,7 @@ def build_login_router(
     async def is_locked_out(client: str) -> bool:
         if failures.is_locked_out(client, time.monotonic()):
             return True
-        return shared_failures is not None and (await shared_failures.count(client.encode())).for_user >= MAX_FAILURES
+        return (await failure_store.count(client.encode())).for_user >= MAX_FAILURES
 
     @router.get("/login", name="login")
     async def show(request: Request, then: str = "/") -> Response:
@@ -100,8 +97,7 @@ def build_login_router(
         if verdict is not AuthVerdict.ACCEPTED:
             log_login(LOGIN_REFUSED, client)
             failures.add(client, time.monotonic())
-            if shared_failures is not None:
-                await shared_failures.add(client.encode())
+            await failure_store.add(client.encode())
             await asyncio.sleep(FAILURE_DELAY_S)
             return render_form(request, then, "Incorrect username or password.", 401)
         if viewer_for_user(user, options) is None:

@@ -82,7 +82,7 @@ class DepartureWatcher:
         """Record the messages that had left their queues before *now*."""
         settings, monitor = self._state.settings, self._state.queues
         history = self._state.history
-        if history.sharing is not None and not history.sharing.is_watcher:
+        if not history.exchange.is_watcher:
             self._outbox_empty_since, self._dead_letter_count = None, 0
             return
         if monitor.unavailable_since is not None or not monitor.depths or not await history.catch_up(1.0):
@@ -97,7 +97,7 @@ class DepartureWatcher:
         if has_dead_letter_count_changed or self._needs_rescan:
             await self._record_rejected_by_script()
             # Other hosts' history may not have arrived yet.
-            self._needs_rescan = has_dead_letter_count_changed and history.sharing is not None
+            self._needs_rescan = has_dead_letter_count_changed and history.exchange.includes_other_hosts
             self._dead_letter_count = total_depth(depths[dead_letter_queue])
         outbox_depth = depths[outbox]
         is_outbox_drained = outbox_depth is not None and not outbox_depth.ready

@@ -15,12 +15,12 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from mtaq.cluster.history import HistorySharing
 from mtaq.console.mail.chunks import read_oldest_chunks
 from mtaq.console.mail.digest import MailDigest, build_digest
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import to_unix_time
 from mtaq.console.stats.replies import ReplyStats
+from mtaq.localdb.history import HistoryExchange
 from mtaq.telemetry.history_files import list_history_files, parse_line
 
 READ_INTERVAL_S = 1.0
@@ -44,7 +44,7 @@ class HistoryReader:
         replies: Recent SMTP replies by site.
         baseline_failure_rates: Last week's failure rate for each site that had failures.
         is_behind: Whether unread data remained after the last read.
-        sharing: Adds the other hosts' history to *directory*; ``None`` if the history is not shared.
+        exchange: Adds the other hosts' history to *directory*.
     """
 
     def __init__(
@@ -55,15 +55,15 @@ class HistoryReader:
         size_bytes: int,
         age: timedelta,
         on_events: Callable[[Records], None],
+        exchange: HistoryExchange,
         outbox: str = "outbox",
-        sharing: HistorySharing | None = None,
     ) -> None:
         """Set up the reader. The *on_events* callback receives recent events and runs in the reader thread."""
         self.digest = MailDigest()
         self.replies = ReplyStats()
         self.baseline_failure_rates: Mapping[str, float] = {}
         self.is_behind = False
-        self.sharing = sharing
+        self.exchange = exchange
         self._directory = directory
         self._index_path = index
         self._max_index_bytes = max(_MIN_INDEX_BYTES, int(size_bytes * _INDEX_FRACTION))
@@ -78,15 +78,13 @@ class HistoryReader:
     def start(self) -> None:
         """Start the reader thread."""
         self._thread.start()
-        if self.sharing is not None:
-            self.sharing.start()
+        self.exchange.start()
 
     def close(self) -> None:
         """Stop the reader thread."""
         self._stopping.set()
         self._wakeup.set()
-        if self.sharing is not None:
-            self.sharing.close()
+        self.exchange.close()
         self._thread.join(timeout=5)
 
     async def catch_up(self, timeout_s: float) -> bool:
@@ -95,7 +93,7 @@ class HistoryReader:
         Return false after *timeout_s*, or if the other hosts' history cannot be fetched.
         """
         deadline = time.monotonic() + timeout_s
-        is_complete = self.sharing is None or await self.sharing.catch_up(timeout_s / 2)
+        is_complete = await self.exchange.catch_up(timeout_s / 2)
         started_at = time.monotonic()
         self._wakeup.set()
         while self._read_until < started_at and self._thread.is_alive():

@@ -16,9 +16,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from mtaq.cluster.history import SETTLE_S, HistorySharing
+from mtaq.cluster.history import SETTLE_S
 from mtaq.console.stats.replies import ReplyStats
 from mtaq.console.stats.traffic import HOUR_S, TrafficStats
+from mtaq.localdb.history import HistoryExchange
 from mtaq.net.frames import Frame
 from mtaq.state.blocking import start_in_thread
 from mtaq.telemetry.event_types import (
@@ -49,13 +50,11 @@ _COUNTED_EVENTS = {
 class Backfill:
     """Fills gaps in the traffic and SMTP reply statistics by reading the message history."""
 
-    def __init__(
-        self, traffic: TrafficStats, replies: ReplyStats, directory: Path, sharing: HistorySharing | None = None
-    ) -> None:
+    def __init__(self, traffic: TrafficStats, replies: ReplyStats, directory: Path, exchange: HistoryExchange) -> None:
         self._traffic = traffic
         self._replies = replies
         self._directory = directory
-        self._sharing = sharing
+        self._exchange = exchange
         self._local_node = ""
         self._gap_detected_at: dict[Gap, float] = {}
         self._started_at = replies.live_since = time.time()
@@ -65,7 +64,7 @@ class Backfill:
         coverage, process = self._traffic.coverage, str(frame["process"]).replace(" ", "-")
         if "lag_s" not in frame:
             self._local_node = frame["node"]
-        elif self._sharing is not None:
+        elif self._exchange.includes_other_hosts:
             process += f"@{frame['node']}"
         else:
             return
@@ -78,8 +77,7 @@ class Backfill:
     async def run(self) -> None:
         """Restore the SMTP reply counts, then fill gaps in the statistics as they appear, until cancelled."""
         await asyncio.sleep(FLUSH_S)
-        if self._sharing is not None:
-            await self._sharing.catch_up(_CATCH_UP_TIMEOUT_S)
+        await self._exchange.catch_up(_CATCH_UP_TIMEOUT_S)
         await start_in_thread(self.replay_replies)
         while True:
             await self.fill_gaps(time.time())
@@ -101,7 +99,7 @@ class Backfill:
                 self._traffic.add_counts(at, rows)
             coverage.missing.remove(gap)
             self._gap_detected_at.pop(gap, None)
-            has_all_history = self._sharing is not None or len(self._traffic.nodes(int(now))) == 1
+            has_all_history = self._exchange.includes_other_hosts or len(self._traffic.nodes(int(now))) == 1
             if not coverage.missing and has_all_history:
                 self._close_chart_gaps(now)
         # Containers get new names. Forgetting an old one is safe, since only the last hour is ever filled.
@@ -114,9 +112,9 @@ class Backfill:
     def _is_gap_in_history(self, gap: Gap, now: float) -> bool:
         """Return whether the events missed during a gap have been written to the local history files by now."""
         process, _, until = gap
-        if self._sharing is None or "@" not in process:
+        if not self._exchange.includes_other_hosts or "@" not in process:
             return until <= now - FLUSH_S
-        return self._sharing.is_settled and now - self._gap_detected_at.get(gap, self._started_at) >= SETTLE_S
+        return self._exchange.is_settled and now - self._gap_detected_at.get(gap, self._started_at) >= SETTLE_S
 
     def _count_events(self, process: str, since: float, until: float) -> dict[int, list[Any]]:
         tallies: defaultdict[int, Tally] = defaultdict(Tally)

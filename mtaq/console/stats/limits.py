@@ -7,11 +7,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from mtaq.cluster.shares.store import ClusterUsage
 from mtaq.config import Settings
 from mtaq.console.schemas import LimitUse
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.limiter import limit_wait_s, recent_usage
+from mtaq.localdb.limit_usage import LimitUsage
 from mtaq.net.slots import SLOTS_FILE, open_slots
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.throttle import Limit, Throttle, compute_limits
@@ -40,7 +40,7 @@ class ConnectionUsage(NamedTuple):
     limit: int
 
 
-class SharedCounters:
+class SharedCounters(LimitUsage):
     """Read-only access to the counters that an instance's processes share.
 
     Attributes:
@@ -70,6 +70,22 @@ class SharedCounters:
         if self.meters is not None:
             self.meters.close()
 
+    def count_connections(self, counter: bytes) -> int:
+        """See ``LimitUsage.count_connections``."""
+        return self.slots.count_claimed(counter)
+
+    def count_today(self, counter: bytes) -> int | None:
+        """See ``LimitUsage.count_today``."""
+        return None if self.meters is None else self.meters.daily_counts.count(counter)
+
+    def count_last_minute(self, name: str, counter: bytes, amount: float) -> int | None:
+        """See ``LimitUsage.count_last_minute``."""
+        return None if self.meters is None else recent_usage(self.meters, name, Limit(amount, counter))
+
+    def saturation(self, name: str, counter: bytes, amount: float) -> float:
+        """Return the wait for the limit's next token, in seconds."""
+        return 0.0 if self.meters is None else limit_wait_s(self.meters, name, Limit(amount, counter))
+
     def connection_usage(self) -> Iterator[ConnectionUsage]:
         """Yield each instance-wide connection limit and its usage."""
         listen_options = self._listen_options
@@ -94,7 +110,7 @@ def reopen_if_replaced(gauges: SharedCounters | None, settings: Settings) -> Sha
 
 def get_limit_usage(
     rules: LiveRules,
-    gauges: SharedCounters | ClusterUsage | None,
+    gauges: LimitUsage,
     site: str,
     sources: Sequence[str],
     default_connections: int,
@@ -104,7 +120,6 @@ def get_limit_usage(
     """Return each of a site's delivery limits, with the usage of the source IP that is using the most.
 
     Args:
-        gauges: The instance's counters or the cluster's; with ``None``, usage is reported as unknown.
         sources: The source IPs that recently sent to the site.
         default_connections: The default connection limit, used if no throttle sets one.
         is_held: Whether throttled mail is waiting. If so, the rate limit most likely to be delaying it is reported as
@@ -128,16 +143,17 @@ def get_limit_usage(
                         label, _read_usage(gauges, name, limit), limit.amount, scope_label, source, throttle_id
                     )
                 )
-                if is_held:
-                    saturation_scores.append((_read_saturation_score(gauges, name, limit), name, len(usage[name]) - 1))
+                if is_held and name.endswith("_per_minute"):
+                    score = gauges.saturation(name, limit.counter, limit.amount)
+                    saturation_scores.append((score, name, len(usage[name]) - 1))
         if limits.connections is None:
-            used_count = _count_connections(gauges, b"site " + site.encode())
+            used_count = gauges.count_connections(b"site " + site.encode())
             usage["connections"].append(
                 _build_limit_use("Connections", used_count, default_connections, "every site", "", "")
             )
         todays_cap = daily_cap(rules, path, today=datetime.now(UTC).date())
         if todays_cap is not None:
-            used_count = _count_today(gauges, todays_cap.counter)
+            used_count = gauges.count_today(todays_cap.counter)
             usage["today"].append(
                 _build_limit_use("Messages today", used_count, todays_cap.messages, "warm-up", source, "")
             )
@@ -151,16 +167,14 @@ def get_limit_usage(
     ]
 
 
-def get_warm_up_usage(
-    rules: LiveRules, gauges: SharedCounters | ClusterUsage | None, site: str, sources: Sequence[str]
-) -> dict[str, float]:
+def get_warm_up_usage(rules: LiveRules, gauges: LimitUsage, site: str, sources: Sequence[str]) -> dict[str, float]:
     """Return the fraction of today's warm-up cap for a site that each source IP has used, if it has a cap."""
     site_path, today = _make_site_path(site), datetime.now(UTC).date()
     caps = {source: daily_cap(rules, site_path._replace(source=source), today=today) for source in sources}
     return {
         source: min(1.0, count / cap.messages)
         for source, cap in caps.items()
-        if cap is not None and (count := _count_today(gauges, cap.counter)) is not None
+        if cap is not None and (count := gauges.count_today(cap.counter)) is not None
     }
 
 
@@ -168,34 +182,10 @@ def _make_site_path(site: str) -> DeliveryPath:
     return DeliveryPath(site[1:]) if site.startswith("@") else DeliveryPath("", site)
 
 
-def _read_usage(gauges: SharedCounters | ClusterUsage | None, name: str, limit: Limit) -> int | None:
+def _read_usage(gauges: LimitUsage, name: str, limit: Limit) -> int | None:
     if name == "connections":
-        return _count_connections(gauges, b"connections " + limit.counter)
-    if isinstance(gauges, ClusterUsage):
-        return gauges.count(limit.counter) if name.endswith("_per_minute") else None
-    return None if gauges is None or gauges.meters is None else recent_usage(gauges.meters, name, limit)
-
-
-def _read_saturation_score(gauges: SharedCounters | ClusterUsage | None, name: str, limit: Limit) -> float:
-    """Return a score for how close a rate limit is to being reached; 0 for other limits.
-
-    The score is the wait for the next token or, in a cluster, the fraction of the limit that is used.
-    """
-    if isinstance(gauges, ClusterUsage):
-        return gauges.count(limit.counter) / limit.amount if name.endswith("_per_minute") else 0.0
-    return 0.0 if gauges is None or gauges.meters is None else limit_wait_s(gauges.meters, name, limit)
-
-
-def _count_connections(gauges: SharedCounters | ClusterUsage | None, counter: bytes) -> int | None:
-    if isinstance(gauges, ClusterUsage):
-        return gauges.count(counter)
-    return None if gauges is None else gauges.slots.count_claimed(counter)
-
-
-def _count_today(gauges: SharedCounters | ClusterUsage | None, counter: bytes) -> int | None:
-    if isinstance(gauges, ClusterUsage):
-        return gauges.count(counter)
-    return None if gauges is None or gauges.meters is None else gauges.meters.daily_counts.count(counter)
+        return gauges.count_connections(b"connections " + limit.counter)
+    return gauges.count_last_minute(name, limit.counter, limit.amount) if name.endswith("_per_minute") else None
 
 
 def _build_limit_use(

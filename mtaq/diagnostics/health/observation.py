@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 from mtaq.broker.address import EmbeddedAddress, parse_addresses
 from mtaq.broker.connect import connection
 from mtaq.broker.setup import inspect_script_queues, required_queues
-from mtaq.cluster.database import SharedDatabase
-from mtaq.cluster.ip_owners import IpOwners, UnavailableIp, relay_name
+from mtaq.cluster.ip_owners import UnavailableIp
+from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.diagnostics.certificates import CertificateInfo, read_certificates
 from mtaq.diagnostics.directories import nearest_existing_path
@@ -179,13 +179,10 @@ def _read_rules(settings: Settings) -> dict[str, list[Any]]:
 
 
 async def _read_unavailable_ips(settings: Settings) -> list[UnavailableIp]:
-    if (relay := relay_name(settings)) is None:
-        return []
     try:
-        database = SharedDatabase(settings.database_address)
-        async with contextlib.AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S + 1):
-            stack.push_async_callback(database.close)
-            return await IpOwners(database, relay).list_unavailable(timeout_s=TIMEOUT_S)
+        async with open_stores(settings) as stores, asyncio.timeout(TIMEOUT_S + 1):
+            owners = stores.open_ip_owners()
+            return [] if owners is None else await owners.list_unavailable(timeout_s=TIMEOUT_S)
     except (MtaqError, OSError):  # reading the rules reports an outage; before the first start, there are no tables
         return []
 

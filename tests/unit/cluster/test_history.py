@@ -208,7 +208,8 @@ async def test_history_file_name_from_database_cannot_escape_history_directory(o
 
 
 def start_sharing(host, **options):
-    thread = HistorySharing(host.settings, EventLog(open_sink([]), node="test", clock=utc_now), **options)
+    events = EventLog(open_sink([]), node="test", clock=utc_now)
+    thread = HistorySharing(host.settings, SharedDatabase(host.settings.database_address), events, **options)
     thread.start()
     return thread
 

@@ -31,7 +31,7 @@ class Host:
     def __init__(self, link):
         self.state = State()
         shared = SharedLoginFailures(link.database, "smtp", window_s=600)
-        tracker = AbuseTracker(counts=Counts(), state=self.state, now=lambda: 0.0, shared=shared)
+        tracker = AbuseTracker(counts=Counts(), state=self.state, now=lambda: 0.0, failures=shared)
         self._handler = AuthHandler(abuse_tracker=tracker, events=event_log()[0], failure_delay_s=0)
         self._context = facts(policy(smtp_auth_failures="5"))
         self._context.policy.scram_secret = secrets.token_bytes(32)

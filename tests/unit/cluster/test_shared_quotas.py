@@ -74,30 +74,6 @@ async def count_accepted(store, quota=ADA, tries=40):
     return sum(not isinstance(result, Exception) for result in results)
 
 
-async def test_hosts_use_a_quota_fully_and_never_exceed_it(hosts):
-    hourly = Quota("token é\0", per_hour=17, per_day=100)
-
-    async def keep_charging(store, quota):
-        return sum([await count_accepted(store, quota, tries=2) for _ in range(8)])
-
-    async with syncing(*hosts):
-        counts = await asyncio.gather(*(keep_charging(store, quota) for quota in (ADA, hourly) for store in hosts))
-    assert (sum(counts[:3]), sum(counts[3:])) == (30, 17)
-    assert await hosts[1].all_usage() == {ADA.account: (30, 30), hourly.account: (17, 17)}
-    with pytest.raises(QuotaExceeded, match=r"17 .*hour"):
-        await hosts[0].charge(hourly, 1)
-
-
-async def test_quota_charges_are_atomic_and_can_be_refunded(hosts):
-    async with syncing(*hosts):
-        charge = await hosts[0].charge(ADA, 20)
-        with pytest.raises(QuotaExceeded):
-            await hosts[1].charge(ADA, 11)
-        assert await hosts[2].usage(ADA) == (20, 20)
-        hosts[0].refund(charge)
-        await hosts[0].charge(ADA, 30)
-
-
 async def test_old_usage_expires_from_quota_windows_and_is_deleted(hosts, links):
     database = links[0].database
     await hosts[0].charge(ADA, 15)

@@ -380,7 +380,7 @@ async def test_ip_warm_up_counts_mail_sent_before_upgrade_and_during_database_ou
     await cluster.run(10, backlog([b], daily=cap))
     assert len(b.sent) == 10
     assert all(create_limiter(NO_LIMITS, cap, each.counters).is_daily_cap_reached for each in all_instances)
-    assert (await a.agent.store.read_usage()).count(cap.counter) == 30
+    assert (await a.agent.store.read_usage()).count_today(cap.counter) == 30
 
     raised = DailyCap(35, b"today")
     assert not create_limiter(NO_LIMITS, raised, a.counters).is_daily_cap_reached

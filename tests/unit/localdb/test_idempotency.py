@@ -51,14 +51,6 @@ async def open_keys(directory: Path, now: float = 1e9) -> AsyncIterator[Idempote
     await keys.close()
 
 
-async def test_first_claimant_owns_idempotency_key_across_restarts(tmp_path: Path) -> None:
-    async with open_keys(tmp_path) as keys:
-        assert [await keys.claim(KEY, owner, ttl_s=100) for owner in ("a", "b", "a")] == ["a", "a", "a"]
-        assert await keys.claim(b"o" * 32, "b", ttl_s=100) == "b"
-    async with open_keys(tmp_path) as keys:
-        assert await keys.claim(KEY, "b", ttl_s=100) == "a"
-
-
 async def test_idempotency_key_expires_after_its_original_ttl(tmp_path: Path) -> None:
     async with open_keys(tmp_path) as keys:
         await keys.claim(KEY, "a", ttl_s=100)
@@ -67,12 +59,6 @@ async def test_idempotency_key_expires_after_its_original_ttl(tmp_path: Path) ->
         assert await keys.claim(KEY, "b", ttl_s=100) == "a"
     async with open_keys(tmp_path, 1e9 + 100) as keys:
         assert await keys.claim(KEY, "b", ttl_s=100) == "b"
-
-
-async def test_concurrent_claims_of_a_local_idempotency_key_have_one_winner(tmp_path: Path) -> None:
-    async with open_keys(tmp_path) as keys:
-        whose = await asyncio.gather(*(keys.claim(KEY, f"owner {number}", ttl_s=9) for number in range(50)))
-        assert len(set(whose)) == 1
 
 
 async def test_expired_idempotency_keys_are_pruned(tmp_path: Path) -> None:

@@ -54,16 +54,10 @@ async def test_charges_expire_from_hourly_and_daily_windows(tmp_path: Path) -> N
     await store.close()
 
 
-async def test_charges_and_refunds_survive_a_restart(tmp_path: Path) -> None:
-    """Nothing is created until the first use, and closing writes pending refunds."""
+async def test_reading_unused_quota_store_creates_no_files(tmp_path: Path) -> None:
     store = QuotaStore(tmp_path)
     assert await store.all_usage() == {}
     assert list(tmp_path.iterdir()) == []
-    await store.charge(ADA, 1)
-    store.refund(await store.charge(ADA, 2))
-    await store.close()
-    store = QuotaStore(tmp_path)
-    assert await store.usage(ADA) == QuotaUsage(hour=1, day=1)
     await store.close()
 
 

@@ -10,6 +10,7 @@ from typing import Any
 from mtaq.broker.port import Broker
 from mtaq.config import Settings, load
 from mtaq.limits.memory import MemoryBudget
+from mtaq.localdb.logins import LoginFailureStore
 from mtaq.model.address import Address
 from mtaq.model.errors import NoSuchDomain
 from mtaq.model.message import ConnectionInfo
@@ -177,7 +178,7 @@ def facilities(
     return ServerResources(
         broker=broker, broker_watch=broker, slots=slots, state=state or State(), rates=Counts(), abuse_counts=Counts(),
         domains=DomainCheck(Domains()), memory=MemoryBudget(memory_bytes), events=events, clock=lambda: NOW,
-        now=lambda: 0.0,
+        now=lambda: 0.0, login_failures=LoginFailureStore(),
     )  # fmt: skip
 
 

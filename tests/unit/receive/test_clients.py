@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from mtaq.localdb.logins import LoginFailureStore
 from mtaq.model.message import ConnectionInfo
 from mtaq.receive.clients import MAX_ABUSIVE_SESSIONS, AbuseTracker, is_abuse
 from mtaq.smtp import codes
@@ -15,39 +16,7 @@ pytestmark = pytest.mark.compiled
 def make_tracker() -> tuple[AbuseTracker, State]:
     """Return an abuse tracker and its rules."""
     state = State()
-    return AbuseTracker(counts=Counts(), state=state, now=lambda: 0.0), state
-
-
-async def test_client_is_blocked_after_too_many_failed_logins() -> None:
-    tracker, state = make_tracker()
-    locked_out = [
-        await tracker.record_failed_login("192.0.2.1", "ada", bytes(n), max_failures=3, block=True) for n in range(4)
-    ]
-    assert locked_out == [False, False, True, True]
-    assert state.added == [("192.0.2.1", "3 failed logins"), ("192.0.2.1", "4 failed logins")]
-    assert tracker.is_locked_out("192.0.2.1", "grace", max_failures=3)
-    assert not tracker.is_locked_out("192.0.2.2", "ada", max_failures=3)
-
-
-async def test_repeated_wrong_password_locks_out_only_that_user() -> None:
-    """A device with an outdated password does not block the other clients at its IP address."""
-    tracker, state = make_tracker()
-    locked_out = [
-        await tracker.record_failed_login("192.0.2.1", "ada", b"old", max_failures=3, block=True) for _ in range(4)
-    ]
-    assert locked_out == [False, False, True, True]
-    assert not tracker.is_locked_out("192.0.2.1", "grace", max_failures=3)
-    assert state.added == []
-
-
-async def test_failed_logins_are_counted_per_ipv6_64_prefix() -> None:
-    tracker, state = make_tracker()
-    locked_out = [
-        await tracker.record_failed_login(f"2001:db8::{number}", f"user{number}", b"", max_failures=2, block=True)
-        for number in (1, 2)
-    ]
-    assert locked_out == [False, True]
-    assert state.added == [("2001:db8::2", "2 failed logins")]
+    return AbuseTracker(counts=Counts(), state=state, now=lambda: 0.0, failures=LoginFailureStore()), state
 
 
 async def test_no_block_is_added_when_protection_is_off() -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from mtaq.limits.clients import client_key
+from mtaq.localdb.logins import LoginFailureStore
 from mtaq.model.login import AuthVerdict
 from mtaq.receive.clients import AbuseTracker
 from mtaq.receive.logins import AuthHandler
@@ -51,7 +52,9 @@ class Harness:
     ) -> None:
         events, self.lines = event_log()
         self.state, self.counts, self.back_ends = State(), Counts(), FixedBackend(verdict)
-        abuse_tracker = AbuseTracker(counts=self.counts, state=self.state, now=lambda: 0.0)
+        abuse_tracker = AbuseTracker(
+            counts=self.counts, state=self.state, now=lambda: 0.0, failures=LoginFailureStore()
+        )
         self.handler = AuthHandler(abuse_tracker=abuse_tracker, events=events, failure_delay_s=failure_delay_s)
         self.facts: SessionContext = facts(policy(**({"smtp_auth_failures": "2"} | options)))
 

@@ -12,11 +12,10 @@ import pytest
 from starlette.testclient import TestClient
 
 from mtaq.config import load
-from mtaq.console.api.idempotency_store import IdempotencyStore, StoredResponse
+from mtaq.console.api.idempotency import begin_request
 from mtaq.console.app import create_app
 from mtaq.console.console import Console
-from mtaq.console.problems import FieldError
-from mtaq.telemetry.tasks import BackgroundTasks
+from mtaq.localdb.api_requests import RequestStore, StoredResponse
 from tests.support.waiting import until
 from tests.unit.receive.fakes import event_log
 
@@ -57,19 +56,6 @@ def test_key_of_rejected_request_can_be_reused(client: TestClient) -> None:
     assert client.post("/api/v1/throttles", json={"connections": 5}, headers=KEY).status_code == 200
 
 
-async def test_responses_survive_restart_and_interrupted_requests_are_not_rerun(tmp_path: Path) -> None:
-    once = IdempotencyStore(tmp_path / "requests.db", ttl_s=60)
-    for name in (b"done", b"begun"):
-        assert await once.begin(name, b"x") is None
-    await once.finish(b"done", StoredResponse(200, b'{"ids": ["a"]}'))
-    with pytest.raises(FieldError, match="in progress"):
-        await once.begin(b"begun", b"x")
-    after = IdempotencyStore(tmp_path / "requests.db", ttl_s=60)
-    assert await after.begin(b"done", b"x") == StoredResponse(200, b'{"ids": ["a"]}')
-    with pytest.raises(FieldError, match="may have completed"):
-        await after.begin(b"begun", b"x")
-
-
 def test_every_creating_post_endpoint_accepts_idempotency_key(client: TestClient) -> None:
     """The /test and /content endpoints change nothing, and /import is safe to repeat."""
     paths = client.get("/api/v1/openapi.json").json()["paths"]
@@ -80,14 +66,6 @@ def test_every_creating_post_endpoint_accepts_idempotency_key(client: TestClient
         and not any(each["name"] == "Idempotency-Key" for each in methods["post"].get("parameters", ()))
     ]
     assert [path for path in without if not path.endswith(("/test", "/import", "/content"))] == []
-
-
-async def test_idempotent_api_request_stored_by_an_older_version_is_recognised(tmp_path: Path) -> None:
-    """A retry across an upgrade must not send the mail twice."""
-    once, answer = IdempotencyStore(tmp_path / "requests.db", ttl_s=3600), StoredResponse(202, b"{}")
-    await once.begin(b"old name", b"body")
-    await once.finish(b"old name", answer)
-    assert await once.begin(b"new name", b"normalised body", b"old name") == answer
 
 
 async def test_idempotent_api_responses_stored_by_previous_release_are_replayed_and_erased_on_expiry(tmp_path):
@@ -101,15 +79,17 @@ async def test_idempotent_api_responses_stored_by_previous_release_are_replayed_
         for name, ends_at, answer in rows:
             values = name, hashlib.sha256(b"x").digest(), ends_at, answer
             db.execute("INSERT INTO requests VALUES (NULL, ?, ?, ?, 200, ?)", values)
-    store = IdempotencyStore(path, ttl_s=0)
+    store = RequestStore(tmp_path, ttl_s=0)
 
     def is_erased(address):
         return not any(address in file.read_bytes() for file in tmp_path.glob("requests.db*"))
 
-    async with BackgroundTasks() as tasks:
-        tasks.start(store.run())
+    store.start()
+    try:
         await until(lambda: is_erased(b"ann@example.com"))
-        assert await store.begin(b"kept", b"x") == StoredResponse(200, b"{}")
-        assert await store.begin(b"expired", b"x") is None
+        assert await begin_request(store, b"kept", b"x") == StoredResponse(200, b"{}")
+        assert await begin_request(store, b"expired", b"x") is None
         await store.finish(b"expired", StoredResponse(200, b'{"to": "bob@example.com"}'))
         await until(lambda: is_erased(b"bob@example.com"))
+    finally:
+        await store.close()

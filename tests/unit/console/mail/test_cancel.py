@@ -24,6 +24,7 @@ from mtaq.broker.embedded.operations import MoveMessages
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import required_queues
 from mtaq.cli.queue.cancel import _find_pending
+from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings, load
 from mtaq.console.auth.viewer import Viewer, viewer
 from mtaq.console.health.expiry import ResourceMonitor
@@ -37,6 +38,7 @@ from mtaq.console.schemas.mail import CancelEffect
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.traffic import TrafficStats
 from mtaq.deliver.cancellation import Candidate, find_cancellation
+from mtaq.localdb.history import HistoryExchange
 from mtaq.model.copies import compute_checksum, format_amqp_id
 from mtaq.model.queue_message import DSN_TYPE, OUTBOX_TYPE, QueueMessage
 from mtaq.model.times import utc_now
@@ -56,11 +58,18 @@ class Relay:
     def __init__(self, settings: Settings, broker: Broker, index: Path) -> None:
         self.settings, self.broker = settings, broker
         self.history = HistoryReader(
-            history_directory(settings), index, size_bytes=1 << 20, age=timedelta(days=1), on_events=lambda _: None
+            history_directory(settings),
+            index,
+            size_bytes=1 << 20,
+            age=timedelta(days=1),
+            on_events=lambda _: None,
+            exchange=HistoryExchange(),
         )
         monitor = QueueMonitor(settings)
         monitor.broker, monitor.depths = broker, {"outbox": None}
-        self.state = ConsoleState(settings, TrafficStats(), monitor, self.history, ResourceMonitor(settings))
+        self.state = ConsoleState(
+            settings, TrafficStats(), monitor, self.history, ResourceMonitor(settings), open_stores(settings)
+        )
         self.queries = MessageQueries(settings, index, self.history)
 
     async def record(self, event: Event, id: str | None, recipients: str, **fields: Any) -> None:

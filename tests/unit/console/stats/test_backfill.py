@@ -10,6 +10,7 @@ from mtaq.console.stats.backfill import Backfill
 from mtaq.console.stats.replies import ReplyStats
 from mtaq.console.stats.ring_storage import restore, save
 from mtaq.console.stats.traffic import HOUR_S, TrafficStats
+from mtaq.localdb.history import HistoryExchange
 from mtaq.telemetry.events import format_json_line
 
 SITE, SOURCE = "mx.test", "192.0.2.1"
@@ -34,12 +35,12 @@ async def test_statistics_are_restored_from_history_after_console_crash(tmp_path
         backfill.add_frame(frame)
 
     before = TrafficStats()
-    receive_frame(before, Backfill(before, ReplyStats(), tmp_path), now - 600)
+    receive_frame(before, Backfill(before, ReplyStats(), tmp_path, HistoryExchange()), now - 600)
     save(before, tmp_path / "rings", now - 599)
 
     traffic, replies = TrafficStats(), ReplyStats()
     restore(traffic, tmp_path / "rings", now - 11)
-    backfill = Backfill(traffic, replies, tmp_path)
+    backfill = Backfill(traffic, replies, tmp_path, HistoryExchange())
     receive_frame(traffic, backfill, now - 9)
     assert traffic.is_unknown(now - 400, now - 300)
     await backfill.fill_gaps(now)
