@@ -36,6 +36,7 @@ TEST_PACKAGES = {
     "slapd": ["slapd"],
     "freeradius": ["freeradius"],
     "jq": ["jq"],
+    "sqlite3": ["sqlite3"],
     "postgresql": ["postgres", "/usr/lib/postgresql/*/bin/postgres"],
     "pgbouncer": ["pgbouncer"],
     "iproute2": ["ip"],

@@ -15,6 +15,7 @@ from mtaq.config import Settings
 from mtaq.model.copies import find_parent_id
 from mtaq.model.identity import parse_id_time
 from mtaq.model.times import utc_now
+from mtaq.storage import catalogue
 from mtaq.telemetry.event_types import LEVEL_NAMES, MESSAGE_INJECTED, Event
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history import MAX_PENDING, HistoryLimits, HistoryWriter
@@ -85,7 +86,7 @@ def has_recorded_events() -> bool:
 
 
 def _get_directory(settings: Settings) -> Path:
-    return Path(settings.process.data_directory) / "history"
+    return Path(settings.process.data_directory) / catalogue.HISTORY
 
 
 @functools.lru_cache(maxsize=1)

@@ -23,6 +23,7 @@ from mtaq.cluster.history_table import HistoryTable
 from mtaq.config import Settings
 from mtaq.localdb.history import HistoryExchange, history_limits
 from mtaq.model.times import utc_now
+from mtaq.storage import catalogue
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.history import prune_history
 
@@ -52,7 +53,7 @@ class HistorySync:
 
     def __init__(self, settings: Settings, table: HistoryTable, *, prunes_table: bool = False) -> None:
         self._limits = history_limits(settings, is_shared=True)
-        self._directory = HistoryDirectory(Path(settings.process.data_directory, "history"), self._limits)
+        self._directory = HistoryDirectory(Path(settings.process.data_directory, catalogue.HISTORY), self._limits)
         self._table = table
         self._prunes_table = prunes_table
         self._last_sent_by_share: dict[str, tuple[str, int]] = {}

@@ -24,6 +24,7 @@ from mtaq.cluster.quota_tables import GONE_AFTER_S, ChargeRequest, ChargeResult,
 from mtaq.localdb.file_locks import RangeLocks
 from mtaq.localdb.quotas import NO_USAGE, Quota, QuotaCharge, QuotaExceeded, QuotaStore, QuotaUsage
 from mtaq.model.errors import BrokerUnavailable, ConfigError
+from mtaq.storage import catalogue
 from mtaq.telemetry.tasks import BackgroundTasks
 
 #: The longest that a client waits for the database.
@@ -61,7 +62,7 @@ class SharedQuotaStore(QuotaStore):
         self._heartbeats = heartbeats
         self._batcher = Batcher(self._charge_all, timeout_s=TIMEOUT_S)
         self._confirmation_batcher = Batcher(self._read_confirmations, timeout_s=TIMEOUT_S)
-        self._number_lock_path = data_directory / "quotas" / "readers.lock"
+        self._number_lock_path = data_directory / catalogue.QUOTA_READERS_LOCK.relative_path
         self._number_lock: RangeLocks | None = None
         self._sync_lock = asyncio.Lock()
         self._tasks = BackgroundTasks()

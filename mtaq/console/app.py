@@ -21,6 +21,7 @@ from mtaq.console.problems import add_exception_handlers
 from mtaq.console.proxy import ProxyMiddleware
 from mtaq.deliver.contents import ContentLoader
 from mtaq.model.times import utc_now
+from mtaq.storage import catalogue
 from mtaq.store.content import open_message_store
 from mtaq.telemetry.events import EventLog
 from mtaq.version import __version__
@@ -44,7 +45,7 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
     options = console.settings_now.console
     if options.www_url is not None:
         app.servers = [{"url": options.www_url}]
-    sessions = Sessions(data_directory / "console.key", Credentials(options.www_auth).fingerprint)
+    sessions = Sessions(data_directory / catalogue.CONSOLE_KEY, Credentials(options.www_auth).fingerprint)
     add_exception_handlers(app)
     app.include_router(api.router, prefix="/api/v1")
     app.include_router(build_login_router(options, sessions, events, login_failures), include_in_schema=False)

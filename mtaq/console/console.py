@@ -93,6 +93,7 @@ from mtaq.state.rules import RULE_TYPES
 from mtaq.state.rules.dkim import DkimKey
 from mtaq.state.rules.route import default_route
 from mtaq.state.rules.token import ApiToken, hash_token, new_token
+from mtaq.storage import catalogue
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import ComputedGauge
 from mtaq.telemetry.tasks import BackgroundTasks
@@ -139,10 +140,10 @@ class Console:
         self.settings_now = settings
         self.stores = open_stores(settings, events)
         self.pace = Pace(events)
-        self._index_path = data_directory / "console.db"
+        self._index_path = data_directory / catalogue.CONSOLE_INDEX
         self._live_streams = LiveStreams(events)
         history = HistoryReader(
-            data_directory / "history",
+            data_directory / catalogue.HISTORY,
             self._index_path,
             size_bytes=settings.log.history_size,
             age=timedelta(seconds=settings.log.history_age),
@@ -152,7 +153,7 @@ class Console:
         )
         queues = QueueMonitor(settings, self.pace)
         self._state = ConsoleState(settings, TrafficStats(), queues, history, ResourceMonitor(settings), self.stores)
-        self._chart_store = ChartStore(self._state.traffic, data_directory / "console.rings")
+        self._chart_store = ChartStore(self._state.traffic, data_directory / catalogue.CONSOLE_CHARTS)
         self._cluster_stats = ClusterStats(self._state.queues.broker, settings, self._on_frame)
         self._frame_server = FrameServer(Path(settings.process.run_directory), self._cluster_stats.add_local_frame)
         self._rules = RuleService(
@@ -172,7 +173,9 @@ class Console:
         self.uploads = Uploads()
         self.identity = IdentityStatus(self._state, settings, self.keys)
         self._health = HealthMonitor(self._state, events)
-        self._backfill = Backfill(self._state.traffic, history.replies, data_directory / "history", history.exchange)
+        self._backfill = Backfill(
+            self._state.traffic, history.replies, data_directory / catalogue.HISTORY, history.exchange
+        )
         self._dead_letter_cache: tuple[float, list[DeadLetterGroup]] = (-DEAD_LETTER_CACHE_S, [])
         self._tasks = BackgroundTasks(events)
 

@@ -19,6 +19,7 @@ from mtaq.feedback.classify import classify_report, list_reported_recipients
 from mtaq.feedback.sealing import PropertySealer
 from mtaq.reports import Report
 from mtaq.state.blocking import start_in_thread
+from mtaq.storage import catalogue
 from mtaq.telemetry.copy_events import choose_reported_copies, get_copy_id, group_by_copy, is_quoted
 from mtaq.telemetry.event_types import REPORT_LINKED
 from mtaq.telemetry.events import EventLog, Record
@@ -36,7 +37,7 @@ class UnverifiedLinker:
 
     def __init__(self, settings: Settings, events: EventLog) -> None:
         self._settings = settings
-        self._directory = Path(settings.process.data_directory, "history")
+        self._directory = Path(settings.process.data_directory, catalogue.HISTORY)
         self._sealer = PropertySealer(settings.database_address)
         self._download: asyncio.Future[None] | None = None
         self._events = events

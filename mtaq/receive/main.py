@@ -46,6 +46,7 @@ from mtaq.spam.filter import SpamFilter, build_spam_filter
 from mtaq.state.hostnames import Hostnames
 from mtaq.state.rules.sender import has_quotas
 from mtaq.state.state import create_state, subscribe_to_changes
+from mtaq.storage import catalogue
 from mtaq.store.content import open_message_store
 from mtaq.telemetry.event_types import LOGIN_BACK_END_LOST, SPAM_FILTER_LOST
 from mtaq.telemetry.events import EventLog
@@ -82,8 +83,8 @@ class ReceiveWorker:
         self._resolver = create_resolver(settings)
         self._slots = open_slots(settings, "in")
         run_directory = Path(settings.process.run_directory)
-        self._rates = CountTable(run_directory / "rates", window_s=60)
-        self._abuse_counts = CountTable(run_directory / "misdeeds", window_s=ABUSE_WINDOW_S)
+        self._rates = CountTable(run_directory / catalogue.CLIENT_RATES, window_s=60)
+        self._abuse_counts = CountTable(run_directory / catalogue.ABUSE_COUNTS, window_s=ABUSE_WINDOW_S)
         self._stores = open_stores(settings, events)
         self._login_failures = self._stores.open_login_failures("smtp", window_s=ABUSE_WINDOW_S)
         self._quotas = self._stores.open_quotas(

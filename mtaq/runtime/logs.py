@@ -11,6 +11,7 @@ from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.model.errors import ConfigError
 from mtaq.model.extras import describe_missing_extra
+from mtaq.storage import catalogue
 from mtaq.telemetry.events import EventLog, Record, open_sink
 from mtaq.telemetry.history import HistoryWriter
 from mtaq.telemetry.libraries import capture_library_logs
@@ -30,7 +31,7 @@ def open_log(settings: Settings, *, clock: Callable[[], datetime]) -> EventLog:
 
 def history_directory(settings: Settings) -> Path:
     """Return the directory of the message history."""
-    return Path(settings.process.data_directory) / "history"
+    return Path(settings.process.data_directory) / catalogue.HISTORY
 
 
 def start_history(

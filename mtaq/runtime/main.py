@@ -22,6 +22,7 @@ from mtaq.net.run_directory import WorkerNumbers
 from mtaq.runtime import exits
 from mtaq.runtime.logs import open_log
 from mtaq.runtime.supervisor import Supervisor
+from mtaq.storage import catalogue
 from mtaq.telemetry import metrics
 from mtaq.telemetry.event_types import (
     CONFIG_LOADED,
@@ -68,7 +69,9 @@ async def supervise(
         stats_relay=stats_relay,
     )
     monitor = open_monitor(settings, supervisor)
-    control_socket = ControlSocket(run_directory / f"{name}.sock", supervisor.handle_request)
+    control_socket = ControlSocket(
+        run_directory / catalogue.CONTROL_SOCKET.name.format(supervisor=name), supervisor.handle_request
+    )
     await control_socket.start()
     events.write(SERVICE_STARTED, role="+".join(roles), pid=os.getpid(), version=__version__)
     for warning in startup_warnings(settings, roles):

@@ -29,6 +29,7 @@ from mtaq.state.blocking import run_in_thread
 from mtaq.state.database import open_database
 from mtaq.state.engine import sqlite_path
 from mtaq.state.rule import Rule
+from mtaq.storage import catalogue
 from mtaq.store.content import open_message_store
 
 RULE_TYPES = ("pauses", "throttles", "routes", "dkim_keys", "pools", "sources")
@@ -132,7 +133,7 @@ async def observe(
     def read_files() -> None:
         observation.disks = measure_disks(settings)
         observation.certificates = list(read_certificates(settings))
-        observation.mail = read_recent_mail(Path(settings.process.data_directory, "history"))
+        observation.mail = read_recent_mail(Path(settings.process.data_directory, catalogue.HISTORY))
 
     async def observe_files() -> None:
         with contextlib.suppress(OSError):  # a hung disk also shows as an outage of the workers or the store

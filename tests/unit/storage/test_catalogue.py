@@ -10,12 +10,11 @@ import pytest
 
 from mtaq.cluster import ip_owners, journal_gaps, quota_tables
 from mtaq.config.table import OPTIONS
-from mtaq.console.api import idempotency_store
 from mtaq.console.auth import sessions
 from mtaq.console.stats import report_counts, site_hours
 from mtaq.deliver.tls import mta_sts_store, reports, session_counts
 from mtaq.feedback import service
-from mtaq.localdb import journal
+from mtaq.localdb import api_requests, journal
 from mtaq.sink import record
 from mtaq.state import audit_log, cancellations, refresh_tokens, store
 from mtaq.storage import catalogue
@@ -78,7 +77,7 @@ def days(duration: float | timedelta) -> str:
     ("name", "limit"),
     [
         ("entries", f"{days(journal.RETENTION_S)}, or {days(journal.UNSETTLED_RETENTION_S)}"),
-        ("requests", f"{idempotency_store.MAX_REQUESTS:,} requests"),
+        ("requests", f"{api_requests.MAX_REQUESTS:,} requests"),
         ("site_hours", days(site_hours.RETENTION_S)),
         ("report_counts", f"{days(report_counts.RETENTION_S)}, and at most {report_counts.MAX_STORED_ROWS:,} rows"),
         ("mtaq_cancel_requests", days(cancellations.LIFETIME)),
