@@ -20,7 +20,12 @@ from tests.support.rabbitmq import PACKAGE, RabbitNode, is_installed, running_no
 from tests.support.selection import is_default
 from tests.support.waiting import MAX_WAIT_S
 
-pytest_plugins = ["tests.support.selection", "tests.support.workers"]
+pytest_plugins = [
+    "tests.support.freezing",
+    "tests.support.selection",
+    "tests.support.virtual_time",
+    "tests.support.workers",
+]
 
 LONG = bool(os.environ.get("LONG"))
 

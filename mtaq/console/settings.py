@@ -9,6 +9,7 @@ from pathlib import Path
 from mtaq.config import Settings, merge_live
 from mtaq.config.table import OPTIONS
 from mtaq.console.schemas import Headline, SettingList, SettingRow
+from mtaq.limits.deadlines import scale_deadline
 from mtaq.net.control_socket import send_control_request
 from mtaq.net.run_directory import find_supervisors
 
@@ -23,7 +24,7 @@ async def read_settings_in_force(initial_settings: Settings) -> Settings:
     with contextlib.suppress(OSError):
         for supervisor in find_supervisors(Path(initial_settings.process.run_directory)):
             with contextlib.suppress(OSError, KeyError, ValueError):  # stopping, or another version of mtaq
-                async with asyncio.timeout(QUERY_TIMEOUT_S):
+                async with asyncio.timeout(scale_deadline(QUERY_TIMEOUT_S)):
                     reply = await send_control_request(supervisor.socket, command="settings")
                 return merge_live(initial_settings, Settings.from_raw(reply["settings"]))
     return initial_settings

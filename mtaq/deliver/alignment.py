@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Literal
 
 from mtaq.dns.cache import TtlCache, estimate_size
+from mtaq.limits.deadlines import scale_deadline
 from mtaq.mailauth.dmarc_walk import DmarcLookupError, DmarcTree
 from mtaq.mailauth.from_field import find_author_addresses, find_author_domains, to_a_label_domain
 from mtaq.mailauth.lookup import DnsQueryLimitExceeded, DnsSteps, run_dns_steps
@@ -93,7 +94,7 @@ class AlignmentChecker:
         if self._new_dns_lookup is None:
             return "unknown"
         try:
-            async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+            async with asyncio.timeout(scale_deadline(LOOKUP_TIMEOUT_S)):
                 return await run_dns_steps(steps, self._new_dns_lookup())
         except (TimeoutError, DnsQueryLimitExceeded):
             return "unknown"

@@ -10,6 +10,7 @@ from typing import Any
 
 from mtaq.feedback.records import select_custom_properties
 from mtaq.feedback.tokens import Tokens
+from mtaq.limits.deadlines import scale_deadline
 from mtaq.model.errors import MtaqError
 from mtaq.state.feedback_store import FeedbackStore
 
@@ -46,5 +47,5 @@ class PropertySealer:
                 self._retry_at = time.monotonic() + RETRY_INTERVAL_S
                 thread = threading.Thread(target=load, name="state", daemon=True)
                 thread.start()
-                thread.join(LOAD_TIMEOUT_S)  # a hung database must not stop the history
+                thread.join(scale_deadline(LOAD_TIMEOUT_S))  # a hung database must not stop the history
         return self._tokens

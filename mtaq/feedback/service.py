@@ -22,6 +22,7 @@ from mtaq.config import Settings
 from mtaq.feedback.records import RESULT_TYPES, Feedback, SentMail, build_result
 from mtaq.feedback.suppress import decide_suppression
 from mtaq.feedback.tokens import Tokens
+from mtaq.limits.deadlines import scale_deadline
 from mtaq.model.address import Address
 from mtaq.model.errors import BrokerError, TopologyMismatch, UnconfirmedPublish
 from mtaq.model.queue_message import QueueMessage
@@ -111,7 +112,7 @@ class FeedbackService:
         """Give the pending writes a moment to finish, and close the database."""
         if self.settings.feedback.is_enabled:
             with contextlib.suppress(StateUnavailable, TimeoutError):
-                async with self._tasks, asyncio.timeout(RECORD_TIMEOUT_S):
+                async with self._tasks, asyncio.timeout(scale_deadline(RECORD_TIMEOUT_S)):
                     await self._tasks.wait()
                     await self._call(FeedbackStore.close)
 
@@ -128,7 +129,7 @@ class FeedbackService:
             self._batch_task = self._tasks.start(self._write_batch())
         task = self._batch_task
         if time.monotonic() >= self._slow_until:
-            await asyncio.wait([task], timeout=RECORD_TIMEOUT_S)
+            await asyncio.wait([task], timeout=scale_deadline(RECORD_TIMEOUT_S))
         if not task.done():
             if time.monotonic() >= self._slow_until:
                 self.events.write(FEEDBACK_UNAVAILABLE, reason=f"no response within {RECORD_TIMEOUT_S:g} s")
@@ -144,7 +145,7 @@ class FeedbackService:
                 await self._run(lambda store: store.put(batch, expires_at))
             except StateUnavailable:
                 return False
-        if time.monotonic() - started_at < FAST_WRITE_S:
+        if time.monotonic() - started_at < scale_deadline(FAST_WRITE_S):
             self._slow_until = 0.0
         return True
 

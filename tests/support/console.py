@@ -20,6 +20,7 @@ from urllib.parse import urlencode
 from tests.support.dns_thread import running_dns
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
 from tests.support.queues import unique_name
+from tests.support.waiting import MAX_WAIT_S
 
 #: A cross-site scripting payload.
 SCRIPT = "<img src=x onerror=document.title='taken'><script>document.title='taken'</script>"
@@ -75,7 +76,7 @@ class ConsoleStack:
         for name, value in fields.items():
             mail[name] = value
         mail.set_content(text or "It works.\n")
-        with smtplib.SMTP("127.0.0.1", self.relay.port, timeout=60) as client:
+        with smtplib.SMTP("127.0.0.1", self.relay.port, timeout=MAX_WAIT_S) as client:
             client.ehlo()
             for command in (f"MAIL FROM:<{sender}>", *(f"RCPT TO:<{recipient}>" for recipient in recipients)):
                 code, reply = client.docmd(command)
@@ -101,7 +102,7 @@ class ConsoleStack:
 
     def _request(self, path: str, body: bytes | None, headers: dict[str, str]) -> Any:
         request = urllib.request.Request(f"{self.url}/api/v1/{path}", body, headers)
-        with urllib.request.urlopen(request, timeout=60) as response:
+        with urllib.request.urlopen(request, timeout=MAX_WAIT_S) as response:
             return json.load(response)
 
     def accepts_token(self, token: str) -> bool:
@@ -117,7 +118,7 @@ class ConsoleStack:
     def save(self, group: str, **fields: str) -> None:
         """Create a rule by submitting the form on the page *group*."""
         body = urlencode(fields | {"do": "save"}).encode()
-        with urllib.request.urlopen(f"{self.url}/{group}", body, timeout=60) as response:
+        with urllib.request.urlopen(f"{self.url}/{group}", body, timeout=MAX_WAIT_S) as response:
             assert response.status == 200
 
     def is_open(self) -> bool:

@@ -7,6 +7,8 @@ from collections.abc import Callable
 
 MAX_WAIT_S = 120.0
 MAX_POLL_S = 0.025
+#: The factor for ``mtaq.limits.deadlines``. It keeps the longest scaled deadline, five seconds, below ``MAX_WAIT_S``.
+DEADLINE_SCALE = MAX_WAIT_S / 12
 
 
 async def until(condition: Callable[[], object]) -> None:

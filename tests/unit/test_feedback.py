@@ -42,16 +42,15 @@ from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.rewrite import RewriteRule, RewriteRules
 from mtaq.state.suppressions import Suppression
 from mtaq.templating.render import add_link_variable, render_message
+from tests.support.waiting import MAX_WAIT_S
 
 MAIL = {"envelope": "ada@example.org", "recipient": "ann@example.com", "copy-id": "c.1", "mime": "Subject: x\r\n\r\nx"}
 SENT = SentMail(message_id="m.1", copy_id="c.1", recipient="ann@example.com", address="ann@example.com")
 
 
 @pytest.fixture
-async def broker_and_services(tmp_path, monkeypatch):
+async def broker_and_services(tmp_path):
     """A broker, and the feedback services of two processes."""
-    monkeypatch.setattr("mtaq.feedback.service.RECORD_TIMEOUT_S", 60)
-    monkeypatch.setattr("mtaq.feedback.service.FAST_WRITE_S", 60)
     options = {
         "data-directory": tmp_path, "rabbitmq-address": f"embedded://{tmp_path}/queue", "rabbitmq-results": "results",
         "feedback-address": f"{'b' * 27}@feedback.example.org", "unsubscribe-url": f"https://example.org/{'u' * 130}",
@@ -253,12 +252,12 @@ async def test_hung_bounce_tracking_database_delays_mail_only_once(broker_and_se
     with contextlib.closing(sqlite3.connect(tmp_path / "mtaq.feedback.db")) as blocker:
         blocker.execute("BEGIN EXCLUSIVE")
         with monkeypatch.context() as patch:
-            patch.setattr("mtaq.feedback.service.RECORD_TIMEOUT_S", 0.05)
+            patch.setattr("mtaq.feedback.service.RECORD_TIMEOUT_S", 0.005)
             first = await prepare(service)
         second = asyncio.create_task(prepare(service))
         await asyncio.sleep(0)
         assert [str(first.reverse_path), str(second.result().reverse_path)] == [MAIL["envelope"]] * 2
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(MAX_WAIT_S):
         while str((await prepare(service)).reverse_path) == MAIL["envelope"]:
             await asyncio.sleep(0.05)
 
@@ -282,10 +281,7 @@ async def test_suppression_is_retried_in_the_background(broker_and_services, mon
         assert SENT.address in "".join(database.iterdump())
 
 
-def test_only_small_custom_properties_are_encrypted_for_feedback_and_other_hosts_can_decrypt_them(
-    tmp_path, monkeypatch
-):
-    monkeypatch.setattr("mtaq.feedback.sealing.LOAD_TIMEOUT_S", 60)
+def test_only_small_custom_properties_are_encrypted_for_feedback_and_other_hosts_can_decrypt_them(tmp_path):
     first, second = (PropertySealer(f"sqlite://{tmp_path}/mtaq.db") for _ in range(2))
     assert (first.seal(MAIL), first.seal({"order": "x" * 3000}), list(tmp_path.iterdir())) == (None, None, [])
     sealed = first.seal(MAIL | {"order": 1187, "smarthost": {"password": "hunter2"}})

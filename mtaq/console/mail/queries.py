@@ -22,6 +22,7 @@ from mtaq.console.mail.status import build_message_row
 from mtaq.console.mail.traces import find_trace
 from mtaq.console.mail.visibility import find_by_id, find_by_transaction_id
 from mtaq.console.schemas import MessageList, MessageRow, TraceDetails
+from mtaq.limits.deadlines import scale_deadline
 from mtaq.model.times import utc_now
 from mtaq.state.blocking import run_in_thread
 from mtaq.telemetry.message_trace import TraceStep
@@ -87,7 +88,7 @@ class MessageQueries:
 
         result = await self.run(query)
         if result is None:
-            await self._history.catch_up(CATCH_UP_TIMEOUT_S)
+            await self._history.catch_up(scale_deadline(CATCH_UP_TIMEOUT_S))
             result = await self.run(query)
         return result
 

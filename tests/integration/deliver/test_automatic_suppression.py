@@ -25,14 +25,6 @@ REPLIES = {
     "disabled": "550 5.7.1 Account disabled",
     "alias": "550 5.1.1 <left@example.net>: no such user",
 }
-SITECUSTOMIZE = f"""
-import sys
-
-if "deliver" in sys.orig_argv:
-    import mtaq.feedback.service
-
-    mtaq.feedback.service.RECORD_TIMEOUT_S = {MAX_WAIT_S}
-"""
 
 
 class Mailboxes:
@@ -135,12 +127,8 @@ class Office:
 
 @pytest.fixture(scope="module")
 def office(tmp_path_factory):
-    """Its delivery workers wait for a slow disk, instead of sending mail without a token."""
-    directory = tmp_path_factory.mktemp("office")
-    (directory / "sitecustomize.py").write_text(SITECUSTOMIZE)
-    with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
-        patch.setenv("PYTHONPATH", str(directory), prepend=":")
-        yield Office(directory, stack)
+    with contextlib.ExitStack() as stack:
+        yield Office(tmp_path_factory.mktemp("office"), stack)
 
 
 def test_only_unambiguous_rejections_of_trusted_mail_to_external_recipients_suppress(office):

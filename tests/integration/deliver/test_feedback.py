@@ -7,7 +7,6 @@ import base64
 import contextlib
 import email
 import json
-import os
 import re
 import smtplib
 import socket
@@ -43,26 +42,6 @@ ADDRESS = "bounces@feedback.example.org"
 #: The container's port for reports from the Internet.
 PUBLIC_PORT = "2025"
 RESULT_SCHEMA = json.loads((ROOT / "docs/schema/result.json").read_text())
-SITECUSTOMIZE = f"""
-import sys
-
-if "deliver" in sys.orig_argv:
-    import mtaq.deliver.alignment
-    import mtaq.feedback.service
-
-    mtaq.deliver.alignment.LOOKUP_TIMEOUT_S = {MAX_WAIT_S}
-    mtaq.feedback.service.RECORD_TIMEOUT_S = {MAX_WAIT_S}
-"""
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _long_record_timeout(tmp_path_factory):
-    """Make delivery workers wait for a slow disk. Normally, they would send mail without a token after 3 seconds."""
-    directory = tmp_path_factory.mktemp("site")
-    (directory / "sitecustomize.py").write_text(SITECUSTOMIZE)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
-        yield
 
 
 def recipe_options(port, public_port):

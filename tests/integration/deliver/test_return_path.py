@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import os
 from types import SimpleNamespace
 
 import pytest
@@ -14,17 +13,7 @@ from mtaq.state.rules.dkim import generate
 from tests.support.cli import run_cli
 from tests.support.dns_thread import running_dns
 from tests.support.instance import Relay, Sink, free_port, wait_until
-from tests.support.waiting import MAX_WAIT_S
 
-SITECUSTOMIZE = f"""
-import sys
-
-if "deliver" in sys.orig_argv:
-    import mtaq.deliver.alignment
-    import mtaq.feedback.service
-
-    mtaq.deliver.alignment.LOOKUP_TIMEOUT_S = mtaq.feedback.service.RECORD_TIMEOUT_S = {MAX_WAIT_S}
-"""
 ZONES = {
     "_dmarc.example.org": {"TXT": ["v=DMARC1; p=reject"]},
     "_dmarc.spf.example": {"TXT": ["v=DMARC1; p=reject"]},
@@ -39,13 +28,11 @@ NUMBERS = itertools.count()
 def stack(tmp_path_factory):
     """A relay whose default route has no login, and named routes that have one."""
     directory = tmp_path_factory.mktemp("return-path")
-    (directory / "sitecustomize.py").write_text(SITECUSTOMIZE)
     (directory / "password").write_text("secret")
     sink = Sink(directory, "--rule", "certificate: good", "--rule", "login: shop:secret")
     (directory / "open").mkdir()
     open_sink, address = Sink(directory / "open"), f"embedded://{directory}/queue"
     with contextlib.ExitStack() as stack:
-        stack.enter_context(pytest.MonkeyPatch.context()).setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
         relay = Relay(
             directory, address, feedback_address="bounces@feedback.example.org", smarthost="127.0.0.1",
             smarthost_port=open_sink.port, dns_nameserver=f"127.0.0.1:{stack.enter_context(running_dns(ZONES)).port}",

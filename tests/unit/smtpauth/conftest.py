@@ -11,7 +11,7 @@ import uvloop
 
 def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
-) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """Run subprocess tests on both asyncio and uvloop, and other tests on asyncio only."""
+) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]] | None:
+    """Run subprocess tests on both asyncio and uvloop, in real time."""
     both = {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
-    return both if item.path.name == "test_program.py" else {"asyncio": asyncio.new_event_loop}
+    return both if item.path.name == "test_program.py" else None
