@@ -27,21 +27,20 @@ from mtaq.admin.scan import scan_all
 from mtaq.broker.port import REMOVE, Broker, Removal, ScanSelector
 from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
-from mtaq.deliver.cancellation import Candidate, can_match_queued, excludes_by_subject, format_mark
+from mtaq.deliver.cancellation import Candidate, can_match_queued, excludes_by_subject
 from mtaq.deliver.claimed import ensure_id
 from mtaq.deliver.delays.auto_requeue import PROPAGATION_S, SweepLock
-from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS
-from mtaq.model.copies import format_amqp_id
-from mtaq.model.errors import BrokerError
-from mtaq.model.queue_message import (
+from mtaq.model.amqp_headers import (
     ARRIVED_HEADER,
     CANCELLED_HEADER,
-    OUTBOX_TYPE,
-    QueueMessage,
-    ScanCounts,
-    ScannedMessage,
-    copy_for_republish,
+    REDELIVERED_HEADER,
+    SCAN,
+    CancellationMark,
+    HeaderDict,
 )
+from mtaq.model.copies import format_amqp_id
+from mtaq.model.errors import BrokerError
+from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, ScanCounts, ScannedMessage, copy_for_republish
 from mtaq.model.times import to_unix_ms, utc_now
 from mtaq.state.audit_log import Author
 from mtaq.state.cancellations import ANY_RECIPIENT, Cancellation, Receipt, Target, read_receipts, save_cancellation
@@ -233,9 +232,9 @@ class _Canceller:
 
         def visit(message: ScannedMessage) -> QueueMessage | None:
             candidate = Candidate(message)
-            if CANCELLED_HEADER in message.headers or not candidate.matches(cancellation):
+            if CANCELLED_HEADER.is_in(message.headers) or not candidate.matches(cancellation):
                 return None
-            receipt, copy = _copy_with_header(message, candidate, ARRIVED_HEADER, to_unix_ms(utc_now()))
+            receipt, copy = _copy_with_header(message, candidate, ARRIVED_HEADER.write(to_unix_ms(utc_now())))
             self._counted[receipt.copy_id] = receipt
             # A delayed message cannot be replaced without losing its delay.
             return copy if should_stamp and candidate.arrived_ms is None and not self._is_delayed(message) else None
@@ -253,18 +252,18 @@ class _Canceller:
         if self._has_workers:
             await asyncio.sleep(PROPAGATION_S)
         cancellation, marked = self._build_cancellation(), []
-        mark = format_mark(cancellation)
+        mark = CancellationMark(cancellation.id, cancellation.bounce)
 
         def visit(message: ScannedMessage) -> QueueMessage | None:
             candidate = Candidate(message)
-            if message.headers.get(CANCELLED_HEADER) == mark:
+            if CANCELLED_HEADER.read(message.headers) == mark:
                 self._confirmed[candidate.identity.id] = candidate.receipt
-            if CANCELLED_HEADER in message.headers or not candidate.matches(cancellation):
+            if CANCELLED_HEADER.is_in(message.headers) or not candidate.matches(cancellation):
                 return None
             # The count gave an arrival time to all ready mail that it saw.
             if candidate.arrived_ms is None and (not self._is_delayed(message) or self._was_queued_later(message)):
                 return None
-            receipt, copy = _copy_with_header(message, candidate, CANCELLED_HEADER, mark)
+            receipt, copy = _copy_with_header(message, candidate, CANCELLED_HEADER.write(mark))
             marked.append(receipt)
             return copy
 
@@ -326,7 +325,8 @@ class _Canceller:
             candidate = Candidate(message)
             if candidate.arrived_ms is None or self._was_queued_later(message) or not candidate.matches(cancellation):
                 return None
-            return copy_for_republish(message, {**message.headers, ARRIVED_HEADER: cancellation.cutoff_ms + 1})
+            headers = SCAN.keep_headers(message.headers) | ARRIVED_HEADER.write(cancellation.cutoff_ms + 1)
+            return copy_for_republish(message, headers)
 
         if self._request.outcome in ("all", "failed"):
             await self._broker.scan(self._queues.rabbitmq_dead, visit)
@@ -433,10 +433,11 @@ def _build_target(receipt: Receipt) -> Target:
 
 
 def _copy_with_header(
-    message: ScannedMessage, candidate: Candidate, name: str, value: str | int
+    message: ScannedMessage, candidate: Candidate, header: HeaderDict
 ) -> tuple[Receipt, QueueMessage]:
     """Return a replacement for a message that has another AMQP header, and a copy ID if it had none."""
     identity = ensure_id(candidate.identity)
-    copy = copy_for_republish(message, {**message.headers, **REPUBLISH_HEADERS, name: value}, type=OUTBOX_TYPE)
+    headers = SCAN.keep_headers(message.headers) | REDELIVERED_HEADER.write() | header
+    copy = copy_for_republish(message, headers, type=OUTBOX_TYPE)
     amqp_id = message.publish_id or format_amqp_id(identity.id, identity.checksum, identity.parent_id)
     return candidate.receipt._replace(copy_id=identity.id), replace(copy, publish_id=amqp_id)

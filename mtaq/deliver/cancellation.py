@@ -149,11 +149,6 @@ def excludes_by_subject(query: Query) -> bool:
     return any(term.negated and term.kind in ("subject", "text") for term in query.terms)
 
 
-def format_mark(cancellation: Cancellation) -> str:
-    """Return the value of ``CANCELLED_HEADER``."""
-    return str(CANCELLED_HEADER.write(cancellation.id, cancellation.bounce)[CANCELLED_HEADER.name])
-
-
 def find_cancellation(rules: LiveRules, candidate: Candidate) -> Cancellation | None:
     """Return the cancellation that applies to a message, if any."""
     if (mark := CANCELLED_HEADER.read(candidate.headers)) is not None:

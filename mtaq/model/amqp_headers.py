@@ -163,9 +163,9 @@ class CancellationHeader(Header):
             return None
         return CancellationMark(text.removesuffix(_BOUNCE_SUFFIX), text.endswith(_BOUNCE_SUFFIX))
 
-    def write(self, cancellation_id: str, bounce: bool) -> HeaderDict:
+    def write(self, mark: CancellationMark) -> HeaderDict:
         """Return the header."""
-        return {self.name: cancellation_id + (_BOUNCE_SUFFIX if bounce else "")}
+        return {self.name: mark.id + (_BOUNCE_SUFFIX if mark.bounce else "")}
 
 
 DELAY: Final = Transition("delay", "Delivery delays a message that is not due yet, or that another process has claimed")

@@ -16,16 +16,6 @@ RESULT_TYPE: Final = "mtaq.result.v1"
 REPORT_TYPE: Final = "mtaq.report.v1"
 DSN_TYPE: Final = "mtaq.dsn.v1"
 
-#: AMQP header marking a possible duplicate. It is set on anything that may be published twice after a crash, including
-#: parked messages.
-REDELIVERED_HEADER: Final = "redelivered"
-
-#: AMQP header with the time at which a message entered mtaq, in Unix milliseconds, unless its copy ID has that time.
-ARRIVED_HEADER: Final = "arrived"
-
-#: AMQP header that ``mtaq cancel`` sets on the mail that it finds in the outbox.
-CANCELLED_HEADER: Final = "cancelled-by"
-
 #: Messages with at least this AMQP priority go ahead of the rest of the outbox.
 URGENT_PRIORITY: Final = 5
 #: A waiting normal message gets a turn after this many urgent ones.

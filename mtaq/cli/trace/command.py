@@ -23,8 +23,8 @@ from mtaq.cli.trace.output import print_traces
 from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
 from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
-from mtaq.deliver.delays.parking import UNTIL_HEADER
 from mtaq.deliver.delays.requeue import QueuedMail
+from mtaq.model.amqp_headers import DEAD_REASON_HEADER, PARKED_UNTIL_HEADER
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import ScannedMessage
 from mtaq.model.times import format_time, utc_now
@@ -164,7 +164,7 @@ async def _search_queues(settings: Settings, broker: Broker, query: Query) -> li
 
 def _build_queued_row(mail: QueuedMail) -> dict[str, Any]:
     next_attempt = mail.properties.get("nextattempt")
-    next_attempt_at = mail.headers.get(UNTIL_HEADER) or (
+    next_attempt_at = PARKED_UNTIL_HEADER.read_text(mail.headers) or (
         next_attempt.get("time") if isinstance(next_attempt, dict) else None
     )
     if not next_attempt_at and mail.raw.delay_s > 0:
@@ -177,7 +177,7 @@ def _build_queued_row(mail: QueuedMail) -> dict[str, Any]:
         "cause": mail.cause,
         "until": next_attempt_at,
         "attempts": len(mail.properties.get("results") or ()),
-        "reason": mail.headers.get("reason"),
+        "reason": DEAD_REASON_HEADER.read(mail.headers) if DEAD_REASON_HEADER.is_in(mail.headers) else None,
     }
 
 

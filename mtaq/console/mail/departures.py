@@ -19,6 +19,7 @@ from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.queues.monitor import total_depth
 from mtaq.console.snapshot import ConsoleState
 from mtaq.deliver.delays.requeue import QueuedMail
+from mtaq.model.amqp_headers import DEAD_QUEUE_HEADER, DEAD_REASON_HEADER
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import RESULT_TYPE, ScannedMessage
 from mtaq.model.times import utc_now
@@ -154,8 +155,8 @@ class DepartureWatcher:
         dead_letter_queue, records = self._state.settings.queues.rabbitmq_dead, []
 
         def collect(scanned_message: ScannedMessage) -> None:
-            if "queue" in scanned_message.headers and scanned_message.type != RESULT_TYPE:
-                reason = str(scanned_message.headers.get("reason", ""))
+            if DEAD_QUEUE_HEADER.is_in(scanned_message.headers) and scanned_message.type != RESULT_TYPE:
+                reason = DEAD_REASON_HEADER.read(scanned_message.headers)
                 records.append(
                     describe_envelope(QueuedMail(scanned_message).properties)
                     | {"queue": dead_letter_queue, "reason": reason}
