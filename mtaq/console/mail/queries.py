@@ -25,6 +25,7 @@ from mtaq.console.schemas import MessageList, MessageRow, TraceDetails
 from mtaq.limits.deadlines import scale_deadline
 from mtaq.model.times import utc_now
 from mtaq.state.blocking import run_in_thread
+from mtaq.storage import catalogue
 from mtaq.telemetry.message_trace import TraceStep
 from mtaq.telemetry.query import parse_query
 
@@ -48,7 +49,7 @@ class MessageQueries:
     def __init__(self, settings: Settings, index_path: Path, history: HistoryReader) -> None:
         self._index_path = index_path
         self._history = history
-        self._history_directory = Path(settings.process.data_directory) / "history"
+        self._history_directory = Path(settings.process.data_directory) / catalogue.HISTORY
         self._has_archive = bool(archive_queues(settings))
         self._inbox = settings.queues.rabbitmq_inbox
 
