@@ -14,11 +14,9 @@ from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.terminal import print_error
 from mtaq.config import Settings
-from mtaq.deliver.attempt_result import HostFailure
 from mtaq.deliver.contents import ContentLoader, needs_store
-from mtaq.deliver.delays.parking import Postponed
 from mtaq.mime.edit import edit_headers
-from mtaq.model.errors import BadMessage
+from mtaq.model.errors import BadMessage, ContentLost, StoreError
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.times import utc_now
@@ -56,9 +54,9 @@ def _render(args: argparse.Namespace) -> int:
             Path(args.output).write_bytes(content)
     except OSError as error:
         return print_error("render", exits.format_os_error(error), exits.NO_INPUT)
-    except (BadMessage, HostFailure) as error:
+    except (BadMessage, ContentLost) as error:
         return print_error("render", f"{args.file}: {error}", exits.DATA)
-    except Postponed:
+    except StoreError:
         return print_error("render", "the message store is unavailable; run: mtaq store check", exits.UNAVAILABLE)
     return exits.OK
 

@@ -1,6 +1,6 @@
 """Decide when to send a bounce or other DSN, and build its outbox message (RFC 3461, RFC 3464).
 
-``DsnPlanner.plan`` returns the DSN's inputs, which are saved in the journal. ``build_dsn`` is deterministic, so a DSN
+``plan_dsn`` returns the DSN's inputs, which are saved in the journal. ``build_dsn`` is deterministic, so a DSN
 rebuilt after a crash has the same IDs and is recognized as a duplicate.
 
 Each event produces at most one DSN, and none for the null sender or NOTIFY=NEVER. Success DSNs are left to the remote
@@ -20,7 +20,8 @@ import orjson
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.cancellation import CANCELLED_DESCRIPTION
-from mtaq.deliver.classify import LAST_ERROR_SEPARATOR, id_seed
+from mtaq.deliver.claimed import ClaimedMessage
+from mtaq.deliver.classify import LAST_ERROR_SEPARATOR
 from mtaq.deliver.delays.schedule import Schedule
 from mtaq.deliver.names import DeliveryNames
 from mtaq.feedback.tokens import mask_token
@@ -28,7 +29,7 @@ from mtaq.mime.headers import body_start
 from mtaq.model.codec import encode_content
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.message import OutboxMessage
-from mtaq.model.outcome import Outcome
+from mtaq.model.outcome import AttemptOutcome, Delivered, DsnFields, Failed, ResultItem
 from mtaq.model.times import format_time, parse_time
 from mtaq.reports.dsn_compose import MAX_RETURN_BYTES, compose_dsn, needs_smtputf8
 from mtaq.reports.dsn_input import DsnAction, DsnType, OriginalMessage, RecipientStatus
@@ -52,78 +53,70 @@ class DsnMessage(NamedTuple):
     message_id: str
 
 
-class DsnPlanner:
-    """Decides which delivery outcomes need a bounce or other DSN.
-
-    Attributes:
-        options: May be replaced at any time.
-    """
-
-    def __init__(self, options: DeliverOptions, names: DeliveryNames) -> None:
-        self.options = options
-        self._names = names
-
-    def plan(
-        self,
-        outcome: Outcome,
-        result: AttemptResult,
-        message: OutboxMessage,
-        schedule: Schedule,
-        key: bytes,
-        now: datetime,
-    ) -> dict[str, str] | None:
-        """Return the DSN fields to save in the journal, or ``None`` if no DSN is needed.
-
-        Args:
-            message: The outbox message, before rewriting.
-            key: The message's journal key.
-        """
-        dsn_type = self._select_type(outcome, result, message, now - schedule.seen_at)
-        if dsn_type is None:
-            return None
-        # An operator who asks for a bounce gets one, even if failures normally go only to a result queue.
-        queue = message.queues.get(
-            "dsn", self._names.dsn or (self._names.outbox if result.reason == CANCELLED else None)
-        )
-        if queue is None or not _is_valid_address(message.envelope):
-            return None
-        if "dsn" not in message.queues and not self._names.may_bounce(message.properties):
-            return None
-        hostname = self._names.ehlo_name(None)
-        entropy = sha256(id_seed(key, outcome) + b"notice").digest()[:RANDOM_BYTES]
-        dsn_fields = {
-            "kind": dsn_type,
-            "queue": queue,
-            "message-id": recipient_id(transaction_id(self._names.server_id, now=now, random_bytes=entropy), 1),
-            "hostname": hostname,
-            "from": self.options.dsn_from or f"MAILER-DAEMON@{hostname}",
-            "ret": message.dsn.ret or self.options.dsn_ret,
-            "until": format_time(schedule.expires_at),
-            **_build_status_fields(dsn_type, outcome, result, message),
-        }
-        return {name: value[:MAX_TEXT_CHARS] for name, value in dsn_fields.items() if value is not None}
-
-    def _select_type(
-        self, outcome: Outcome, result: AttemptResult, message: OutboxMessage, age: timedelta
-    ) -> DsnType | None:
-        if not message.envelope or result.suppress_dsn:
-            return None
-        notify_conditions = message.dsn.notify or self.options.dsn_notify
-        if outcome["outcome"] == "delivered":
-            remote_sends_dsn = result.peer is not None and result.peer.dsn
-            return "success" if "SUCCESS" in notify_conditions and not remote_sends_dsn else None
-        if outcome["outcome"] == "failed":
-            return "failure" if "FAILURE" in notify_conditions else None
-        is_late = age >= timedelta(seconds=self.options.dsn_delay_after)
-        return "delay" if "DELAY" in notify_conditions and is_late and not _was_notified(message, "delay") else None
+def plan_dsn(
+    outcome: AttemptOutcome,
+    result: AttemptResult,
+    claimed: ClaimedMessage,
+    schedule: Schedule,
+    *,
+    options: DeliverOptions,
+    names: DeliveryNames,
+    now: datetime,
+) -> DsnFields | None:
+    """Return the DSN fields to save in the journal, or ``None`` if no DSN is needed."""
+    message = claimed.message
+    dsn_type = _select_type(outcome, result, message, options, now)
+    if dsn_type is None:
+        return None
+    # An operator who asks for a bounce gets one, even if failures normally go only to a result queue.
+    queue = message.queues.get("dsn", names.dsn or (names.outbox if result.reason == CANCELLED else None))
+    if queue is None or not _is_valid_address(message.envelope):
+        return None
+    if "dsn" not in message.queues and not names.may_bounce(message.properties):
+        return None
+    hostname, peer = names.ehlo_name(None), result.peer
+    entropy = sha256(claimed.id_seed + b"notice").digest()[:RANDOM_BYTES]
+    reply = " ".join(part for part in (str(result.code), result.status, result.description) if part)
+    status = result.status or ""
+    if not status.startswith(_DEFAULT_STATUSES[dsn_type][0]):
+        status = _EXPIRED_STATUS if dsn_type == "failure" and not result.final else _DEFAULT_STATUSES[dsn_type]
+    dsn: DsnFields = {
+        "kind": dsn_type,
+        "queue": queue,
+        "message-id": recipient_id(transaction_id(names.server_id, now=now, random_bytes=entropy), 1),
+        "hostname": hostname,
+        "from": options.dsn_from or f"MAILER-DAEMON@{hostname}",
+        "ret": message.dsn.ret or options.dsn_ret,
+        "until": format_time(schedule.expires_at),
+        "status": status,
+        "remote-mta": peer.host if peer is not None and result.has_remote_reply else None,
+        "diagnostic": reply if result.has_remote_reply and dsn_type != "success" else None,
+        "explanation": None if dsn_type == "success" else _explain_failure(dsn_type, outcome, result, message),
+    }
+    return cast(DsnFields, {name: text[:MAX_TEXT_CHARS] for name, text in dsn.items() if isinstance(text, str)})
 
 
-def is_undeliverable_bounce(message: OutboxMessage, outcome: Outcome) -> bool:
+def _select_type(
+    outcome: AttemptOutcome, result: AttemptResult, message: OutboxMessage, options: DeliverOptions, now: datetime
+) -> DsnType | None:
+    if not message.envelope or result.suppress_dsn:
+        return None
+    notify_conditions = message.dsn.notify or options.dsn_notify
+    if isinstance(outcome, Delivered):
+        remote_sends_dsn = result.peer is not None and result.peer.dsn
+        return "success" if "SUCCESS" in notify_conditions and not remote_sends_dsn else None
+    if isinstance(outcome, Failed):
+        return "failure" if "FAILURE" in notify_conditions else None
+    is_late = now - outcome.seen_at >= timedelta(seconds=options.dsn_delay_after)
+    return "delay" if "DELAY" in notify_conditions and is_late and not _was_notified(message, "delay") else None
+
+
+def is_undeliverable_bounce(message: OutboxMessage, outcome: AttemptOutcome) -> bool:
     """Return whether *message* is a DSN that failed permanently.
 
     Such a failure cannot be bounced, because a DSN has the null sender.
     """
-    if outcome["outcome"] != "failed" or message.envelope or outcome["result"]["description"] == CANCELLED_DESCRIPTION:
+    if not isinstance(outcome, Failed) or message.envelope or outcome.result["description"] == CANCELLED_DESCRIPTION:
         return False
     return _REPORT_HEADER.search(message.content, 0, body_start(message.content)) is not None
 
@@ -142,27 +135,12 @@ def _is_valid_address(envelope: str) -> bool:
     return True
 
 
-def _build_status_fields(
-    dsn_type: DsnType, outcome: Outcome, result: AttemptResult, message: OutboxMessage
-) -> dict[str, str | None]:
-    """Return the DSN's status and diagnostic fields, quoting the remote reply if there was one."""
-    peer = result.peer
-    reply = " ".join(part for part in (str(result.code), result.status, result.description) if part)
-    status = result.status or ""
-    if not status.startswith(_DEFAULT_STATUSES[dsn_type][0]):
-        status = _EXPIRED_STATUS if dsn_type == "failure" and not result.final else _DEFAULT_STATUSES[dsn_type]
-    return {
-        "status": status,
-        "remote-mta": peer.host if peer is not None and result.has_remote_reply else None,
-        "diagnostic": reply if result.has_remote_reply and dsn_type != "success" else None,
-        "explanation": None if dsn_type == "success" else _explain_failure(dsn_type, outcome, result, message),
-    }
-
-
-def _explain_failure(dsn_type: DsnType, outcome: Outcome, result: AttemptResult, message: OutboxMessage) -> str | None:
+def _explain_failure(
+    dsn_type: DsnType, outcome: AttemptOutcome, result: AttemptResult, message: OutboxMessage
+) -> str | None:
     """Explain why delivery was abandoned, or describe a failure that had no remote reply."""
     if dsn_type == "failure" and not result.final:
-        give_up_reason = outcome["result"].get("description", "").partition(LAST_ERROR_SEPARATOR)[0]
+        give_up_reason = outcome.result["description"].partition(LAST_ERROR_SEPARATOR)[0]
         return give_up_reason if result.has_remote_reply else f"{give_up_reason}; {result.description}"
     if result.has_remote_reply:
         return None
@@ -174,30 +152,30 @@ def _explain_failure(dsn_type: DsnType, outcome: Outcome, result: AttemptResult,
     return result.description
 
 
-def max_returned_bytes(message: OutboxMessage, outcome: Outcome) -> int:
-    """Return the size of the largest message that the DSN in *outcome* returns whole; 0 if it returns only headers."""
-    dsn_fields = outcome["notice"]
+def max_returned_bytes(message: OutboxMessage, dsn_fields: DsnFields) -> int:
+    """Return the size of the largest message that a DSN returns whole; 0 if it returns only headers."""
     is_full = dsn_fields["kind"] == "failure" and dsn_fields["ret"] == "FULL" and not message.requiretls
     return MAX_RETURN_BYTES if is_full else 0
 
 
-def build_dsn(message: OutboxMessage, outcome: Outcome, *, with_content: bool = True) -> DsnMessage:
-    """Build the DSN recorded in *outcome*.
+def build_dsn(
+    message: OutboxMessage, dsn_fields: DsnFields, result: ResultItem, *, with_content: bool = True
+) -> DsnMessage:
+    """Build the DSN that reports *result*.
 
     Args:
         with_content: Whether the original body may be returned; false if the broker rejected the full DSN.
     """
-    dsn_fields = outcome["notice"]
     original = _build_original(message, dsn_fields)
-    recipient = _build_recipient_status(message, dsn_fields, outcome["result"])
+    recipient = _build_recipient_status(message, dsn_fields, result)
     content = compose_dsn(
-        cast(DsnType, dsn_fields["kind"]),
+        dsn_fields["kind"],
         original,
         [recipient],
         hostname=dsn_fields["hostname"],
         sender=dsn_fields["from"],
         unique_id=dsn_fields["message-id"],
-        now=parse_time(outcome["result"]["time"]),
+        now=parse_time(result["time"]),
         max_return_bytes=MAX_RETURN_BYTES if with_content else 0,
     )
     if "mask" in dsn_fields:  # a template may have put the recipient's unsubscribe link in the returned message
@@ -217,7 +195,7 @@ def build_dsn(message: OutboxMessage, outcome: Outcome, *, with_content: bool = 
     return DsnMessage(orjson.dumps(properties), dsn_fields["message-id"])
 
 
-def _build_original(message: OutboxMessage, dsn_fields: Mapping[str, Any]) -> OriginalMessage:
+def _build_original(message: OutboxMessage, dsn_fields: DsnFields) -> OriginalMessage:
     connection = message.properties.get("connection")
     helo = connection.get("helo") if isinstance(connection, Mapping) else None
     return OriginalMessage(
@@ -232,13 +210,10 @@ def _build_original(message: OutboxMessage, dsn_fields: Mapping[str, Any]) -> Or
     )
 
 
-def _build_recipient_status(
-    message: OutboxMessage, dsn_fields: Mapping[str, Any], result: Mapping[str, Any]
-) -> RecipientStatus:
-    dsn_type = cast(DsnType, dsn_fields["kind"])
+def _build_recipient_status(message: OutboxMessage, dsn_fields: DsnFields, result: ResultItem) -> RecipientStatus:
     return RecipientStatus(
         recipient=message.recipient,
-        action=_ACTIONS[dsn_type],
+        action=_ACTIONS[dsn_fields["kind"]],
         status=dsn_fields["status"],
         original_recipient=message.dsn.orcpt,
         diagnostic=dsn_fields.get("diagnostic"),

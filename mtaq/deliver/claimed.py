@@ -10,13 +10,18 @@ from typing import Final
 
 import orjson
 
-from mtaq.model.amqp_headers import IMPORT_HEADER, REDELIVERED_HEADER, describe_returned_result
+from mtaq.model.amqp_headers import (
+    IMPORT_HEADER,
+    PARKED_UNTIL_HEADER,
+    REDELIVERED_HEADER,
+    UNRECORDED_HEADER,
+    describe_returned_result,
+)
 from mtaq.model.copies import CopyIdentity, derive_copy_id, format_amqp_id, identify, was_received_by_older_release
 from mtaq.model.errors import BadMessage
 from mtaq.model.legacy_ids import legacy_result_recipient
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import load_outbox_json, parse_outbox_properties
-from mtaq.model.outcome import Outcome
 from mtaq.model.queue_message import QueueDelivery, is_outbox_subqueue
 
 #: A result that was sent back to the outbox after this many rejections is going round in a loop.
@@ -33,6 +38,8 @@ class ClaimedMessage:
         key: The journal key: ``identity.key``, unless ``DeliveryJournal.choose_key`` has replaced it.
         consumed_ms: When this process read it, in Unix milliseconds.
         copy_number: Its ordinal among identical messages without an AMQP ``message_id``; 0 if it has one.
+        nonce: A random value that tells it apart from those messages; empty if it has a ``message_id``.
+        has_legacy_ids: See ``mtaq.deliver.journal_codec``, which alone uses this.
     """
 
     delivery: QueueDelivery
@@ -41,12 +48,22 @@ class ClaimedMessage:
     message: OutboxMessage
     consumed_ms: int
     copy_number: int = 0
+    nonce: bytes = b""
+    has_legacy_ids: bool = False
 
-    def add_identity(self, outcome: Outcome) -> None:
-        """Add what a process needs to publish the same follow-up messages from the journal after a crash."""
-        outcome["id"] = self.identity.id
-        if self.copy_number:
-            outcome["number"], outcome["identity"] = self.copy_number, uuid.uuid4().hex
+    @property
+    def id_seed(self) -> bytes:
+        """The value from which the IDs of its retry, DSN and parked copy are derived."""
+        return self.nonce or self.key
+
+    @property
+    def is_in_history(self) -> bool:
+        """Whether it was already saved in the message history when it was first consumed."""
+        headers = self.delivery.headers
+        if UNRECORDED_HEADER.is_in(headers):
+            return False
+        was_scheduled = self.message.due_at is not None and REDELIVERED_HEADER.is_in(headers)
+        return self.message.attempts > 0 or PARKED_UNTIL_HEADER.is_in(headers) or was_scheduled
 
     @property
     def may_have_other_key(self) -> bool:
@@ -91,7 +108,8 @@ def read_delivery(delivery: QueueDelivery, outbox: str) -> ClaimedMessage:
         orjson.dumps(message.properties)
     except TypeError as error:
         raise BadMessage(f"cannot be serialized as JSON: {error}") from error
-    return ClaimedMessage(delivery, identity, identity.key, message, time.time_ns() // 1_000_000)
+    nonce = b"" if delivery.publish_id else uuid.uuid4().bytes
+    return ClaimedMessage(delivery, identity, identity.key, message, time.time_ns() // 1_000_000, 0, nonce)
 
 
 def ensure_id(identity: CopyIdentity) -> CopyIdentity:

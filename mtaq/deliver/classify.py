@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Final, cast
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, PeerInfo
@@ -17,7 +17,7 @@ from mtaq.deliver.category import failure_category
 from mtaq.deliver.delays.schedule import Schedule
 from mtaq.limits.backoff import GiveUp, next_attempt
 from mtaq.model.message import OutboxMessage
-from mtaq.model.outcome import Outcome
+from mtaq.model.outcome import AttemptOutcome, Deferred, Delivered, Failed, ResultItem
 from mtaq.model.times import format_time
 
 #: Cap on a message's retry interval (31 years), to prevent ``datetime`` overflow.
@@ -41,7 +41,7 @@ def build_outcome(
     now: datetime,
     options: DeliverOptions,
     rng: random.Random,
-) -> Outcome:
+) -> AttemptOutcome:
     """Return the outcome of an attempt, including the next retry time if it was deferred.
 
     Args:
@@ -49,10 +49,9 @@ def build_outcome(
         duration_ms: Time from consuming the message to the end of the attempt.
     """
     attempt_number, description = message.attempts + 1, attempt_result.description
-    outcome: Outcome = {"outcome": "failed", "seen": format_time(schedule.seen_at)}
-    if attempt_result.result == "accepted":
-        outcome["outcome"] = "delivered"
-    elif not attempt_result.final:
+    is_accepted = attempt_result.result == "accepted"
+    retry_at: datetime | None = None
+    if not is_accepted and not attempt_result.final:
         retry_intervals_s = message.retries_s or options.retry_interval
         decision = next_attempt(
             attempt_number,
@@ -69,12 +68,9 @@ def build_outcome(
             retry_at = decision.at
             if attempt_result.retry_after_s is not None:
                 retry_at = min(now + timedelta(seconds=attempt_result.retry_after_s), schedule.expires_at)
-            outcome |= {"outcome": "deferred", "next": format_time(retry_at)}
-            if attempt_result.site:
-                outcome["site"] = attempt_result.site
     peer = attempt_result.peer or _NO_PEER
     bytes_sent = {"connection": peer.sent_connection, "data": peer.sent_data}
-    result = {
+    fields: ResultItem = {
         "attempt": attempt_number,
         "time": format_time(now),
         "state": attempt_result.state,
@@ -93,12 +89,15 @@ def build_outcome(
         "sent": bytes_sent if peer.sent_connection is not None else None,
         "duration": duration_ms,
         "dsn": peer.dsn,
-        "category": None
-        if attempt_result.result == "accepted"
-        else failure_category(attempt_result, message.envelope, message.recipient),
+        "category": None if is_accepted else failure_category(attempt_result, message.envelope, message.recipient),
     }
-    outcome["result"] = {name: value for name, value in result.items() if value is not None}
-    return outcome
+    result = cast(ResultItem, {name: value for name, value in fields.items() if value is not None})
+    if is_accepted:
+        return Delivered(result=result, seen_at=schedule.seen_at)
+    if retry_at is None:
+        return Failed(result=result, seen_at=schedule.seen_at)
+    due_at = retry_at.replace(microsecond=0)
+    return Deferred(result=result, seen_at=schedule.seen_at, due_at=due_at, site=attempt_result.site)
 
 
 def is_last_attempt(message: OutboxMessage, options: DeliverOptions, expires_in_s: float) -> bool:
@@ -107,11 +106,3 @@ def is_last_attempt(message: OutboxMessage, options: DeliverOptions, expires_in_
     retry_intervals_s = message.retries_s or options.retry_interval
     retry_in_s = retry_intervals_s[min(message.attempts, len(retry_intervals_s) - 1)]
     return 0 < max_attempts <= message.attempts + 1 or retry_in_s > expires_in_s
-
-
-def id_seed(key: bytes, outcome: Outcome) -> bytes:
-    """Return the value from which the IDs of retries, DSNs and results are derived.
-
-    This is the journal key or, if other messages can have the same key, the outcome's unique ``identity``.
-    """
-    return bytes.fromhex(outcome["identity"]) if "identity" in outcome else key

@@ -23,10 +23,10 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
-from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure, PeerInfo, result_from_reply
 from mtaq.deliver.category import is_site_wide_rejection
 from mtaq.deliver.connection import OutboundConnection, UntrustedCertificate
+from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.routing.accounts import SmarthostAccounts, is_login_rejected
 from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.routing.offline import OfflineAddresses
@@ -73,15 +73,11 @@ class _Candidate:
 
 
 class Connector:
-    """Opens outbound SMTP connections.
-
-    Attributes:
-        options: May be replaced at any time.
-    """
+    """Opens outbound SMTP connections."""
 
     def __init__(
         self,
-        options: DeliverOptions,
+        options: LiveOptions,
         *,
         router: Router,
         accounts: SmarthostAccounts,
@@ -104,8 +100,10 @@ class Connector:
 
     async def open(
         self, route: Route, source: str | None, tls: TlsRequirement, try_acquire: Callable[[], float] = lambda: 0.0
-    ) -> OutboundConnection:
-        """Return a connection that is ready for a transaction.
+    ) -> OutboundConnection | AttemptResult:
+        """Return a connection that is ready for a transaction, or the failure if no host is usable now.
+
+        The failure has ``try_next_source`` if no host is reachable from *source*.
 
         Args:
             source: The source IP, or ``None`` to let the kernel choose.
@@ -113,23 +111,25 @@ class Connector:
                 to give up.
 
         Raises:
-            HostFailure: No host is usable now, or none is reachable from *source* (``try_next_source``).
             OutOfFiles: No file descriptor is available for a connection or lookup.
         """
         if source is not None and not is_ip(source):
-            raise HostFailure(_make_bind_failure_result(f"{source} is not an IP address"))
-        targets = await self._router.resolve_targets(route)
+            return _make_bind_failure_result(f"{source} is not an IP address")
+        try:
+            targets = await self._router.resolve_targets(route)
+        except HostFailure as failure:
+            return failure.result
         usable_targets = [
             target for target in targets if source is None or _get_ip_version(target.address) == _get_ip_version(source)
         ]
         if not usable_targets:
-            raise HostFailure(_make_wrong_family_result(route, source))
+            return _make_wrong_family_result(route, source)
         is_proxied = find_proxy(self._rules, source) is not None
         if not is_proxied:
             usable_targets = self._offline_addresses.filter_online(usable_targets, source)
         if not usable_targets:
-            raise HostFailure(_make_all_offline_result(route))
-        deadline = self._now() + self.options.delivery_attempt_timeout
+            return _make_all_offline_result(route)
+        deadline = self._now() + self.options.current.delivery_attempt_timeout
         failures: list[AttemptResult] = []
         sessions: list[TlsSession] = []
         transcript: list[Chunk] = []
@@ -157,7 +157,7 @@ class Connector:
         result = _select_failure(failures)
         if is_proxied and _is_unreachable(result):
             result = replace(result, try_next_source=True)
-        raise HostFailure(_attach_tls_sessions(sessions, result))
+        return _attach_tls_sessions(sessions, result)
 
     async def _open_target(
         self,
@@ -176,7 +176,7 @@ class Connector:
         except TlsPolicyViolation as rejection:
             sessions.append(rejection.session)
             raise
-        implicit_tls = target.port in self.options.delivery_secure_port
+        implicit_tls = target.port in self.options.current.delivery_secure_port
         if implicit_tls:  # no plaintext fallback on an implicit TLS port
             tls_plan = replace(
                 tls_plan, checks=tls_plan.checks or (TlsCheck(server_name=target.host),), allow_plaintext=False
@@ -273,7 +273,7 @@ class Connector:
             tls_policy=candidate.tls_plan.label,
             transcript=candidate.transcript,
         )
-        timeouts = self.options.delivery_timeouts
+        timeouts = self.options.current.delivery_timeouts
         try:
             stream = await self._open_stream(target, source, min(candidate.deadline - self._now(), timeouts.connect))
         except ProxyUnavailable as error:

@@ -13,12 +13,11 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 
 from mtaq.config.storage import StorageOptions
-from mtaq.deliver.attempt_result import AttemptResult, HostFailure, result_from_store_error
+from mtaq.deliver.attempt_result import AttemptResult, result_from_store_error
 from mtaq.deliver.delays.parking import Postponed
 from mtaq.mime.headers import body_start
 from mtaq.model.errors import BadMessage, ContentLost, StoreError, StoreUnavailable
 from mtaq.model.message import OutboxMessage, StoredBody
-from mtaq.model.outcome import Outcome
 from mtaq.model.records import replace
 from mtaq.model.stored_key import StoredKey, get_origin_store_id, parse_key
 from mtaq.store.content import MessageStore
@@ -60,8 +59,7 @@ class ContentLoader:
 
         Raises:
             BadMessage: No store is configured, or the template cannot be rendered.
-            HostFailure: The content is missing.
-            Postponed: The store is unavailable.
+            StoreError: The store is unavailable or, for ``ContentLost``, the content is missing.
         """
         try:
             if self._store is None:
@@ -85,18 +83,23 @@ class ContentLoader:
             if not header:
                 raise BadMessage(f"key: {key.name} in the message store is empty or has no header section")
             return replace(message, content=header, key=key, stored=self._store.body(key))
-        except ContentLost as error:
-            raise HostFailure(result_from_store_error(error)) from error
         except StoreError as error:
-            self._events.write(STORE_LOST, message_id=message.message_id, reason=str(error))
-            raise Postponed(self._options.storage_reschedule, "storage") from error
+            if not isinstance(error, ContentLost):
+                self._events.write(STORE_LOST, message_id=message.message_id, reason=str(error))
+            raise
+
+    def classify_load_error(self, error: StoreError) -> AttemptResult | Postponed:
+        """Return a failed attempt if ``load`` found the content missing, and a postponement during an outage."""
+        if isinstance(error, ContentLost):
+            return result_from_store_error(error)
+        return Postponed(self._options.storage_reschedule, "storage")
 
     async def load_for_dsn(self, message: OutboxMessage, fallback_id: str, max_bytes: int) -> OutboxMessage:
         """Return the message with its headers in memory, and with its body too if the total is within *max_bytes*.
 
         A DSN never waits for the store: content that cannot be read is left out.
         """
-        with contextlib.suppress(BadMessage, HostFailure, Postponed, StoreError):
+        with contextlib.suppress(BadMessage, StoreError):
             if message.stored is None and needs_store(message) and (message.key is not None or not message.content):
                 message = await self.load(message, fallback_id)  # it ended without an attempt, or before a crash
             if message.stored is not None and message.size_bytes <= max_bytes:
@@ -139,8 +142,8 @@ class ContentLoader:
         )
         return replace(result, final=True, code=554, status="5.3.0") if lost_count + 1 >= MAX_LOST_ATTEMPTS else result
 
-    async def offload(self, message: OutboxMessage, outcome: Outcome) -> None:
-        """Move the content of a large deferred message to the store, if possible."""
+    async def offload(self, message: OutboxMessage) -> str | None:
+        """Move the content of a large deferred message to the store, if possible; return its key."""
         content = message.content
         if (
             not self._offload_enabled
@@ -149,11 +152,11 @@ class ContentLoader:
             or message.template is not None
             or self._store is None
         ):
-            return
+            return None
         if len(content) > self._options.storage_threshold:
             with contextlib.suppress(StoreError):
-                key = await self._store.put(content, header_bytes=body_start(content), copies=1)
-                outcome["key"] = str(key)
+                return str(await self._store.put(content, header_bytes=body_start(content), copies=1))
+        return None
 
 
 async def _read_object(store: MessageStore, key: StoredKey, max_bytes: int = MAX_LOADED_BYTES) -> bytes:

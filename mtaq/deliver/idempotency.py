@@ -10,7 +10,6 @@ While a cluster's database is unavailable, messages with a key are parked, so th
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import time
 import uuid
@@ -48,64 +47,56 @@ class DuplicateFilter:
         self._wait_for_store = wait
         self._outage_started_at: float | None = None
 
-    async def check(self, delivery: QueueDelivery, message: OutboxMessage, *, ttl_s: int) -> AttemptResult | None:
-        """Return a failed result if the message is a duplicate, otherwise ``None``.
-
-        Raises:
-            Postponed: The cluster's database is unavailable.
-        """
+    async def check(
+        self, delivery: QueueDelivery, message: OutboxMessage, *, ttl_s: int
+    ) -> AttemptResult | Postponed | None:
+        """Return a failed result for a duplicate, a postponement during a database outage, and otherwise ``None``."""
         if message.idempotency_key is None or message.attempts:
             return None
         our_id = _make_owner_id(delivery, message)
         claim = partial(self._keys.claim, _compute_claim_digest(message), our_id, ttl_s=ttl_s)
-        is_exact = not message.message_id and not _may_have_other_id(delivery)
-        owner_id = await self._call_store(claim, EXACT_OWNER_HEADER.write(our_id if is_exact else None))
+        try:
+            owner_id = await self._call_store(claim)
+        except DatabaseUnavailable:
+            is_exact = not message.message_id and not _may_have_other_id(delivery)
+            return self._postpone(EXACT_OWNER_HEADER.write(our_id if is_exact else None))
         return None if _is_own_claim(owner_id, our_id, delivery) else _make_duplicate_result(owner_id)
 
-    async def release(self, delivery: QueueDelivery, message: OutboxMessage, has_claimed: bool) -> None:
-        """Release the key of a cancelled message, unless another message owns it.
+    async def release(self, delivery: QueueDelivery, message: OutboxMessage, has_claimed: bool) -> Postponed | None:
+        """Release the message's key, unless another message owns it. Return a postponement during a database outage.
 
         Args:
             has_claimed: Whether ``check`` has passed this delivery.
-
-        Raises:
-            Postponed: The cluster's database is unavailable.
         """
         if message.idempotency_key is None:
-            return
+            return None
         digest, our_id = _compute_claim_digest(message), _make_owner_id(delivery, message)
-        owner_id = await self._call_store(partial(self._keys.claim, digest, our_id, ttl_s=0), {})  # only reads
-        # The random owner ID of a message without a message-id is kept only while it is parked.
-        has_lost_id = owner_id.startswith(_KEY_PREFIX) and (has_claimed or message.attempts > 0)
-        if has_lost_id or _is_own_claim(owner_id, our_id, delivery):
-            await self._call_store(partial(self._keys.release, digest, owner_id), {})
+        try:
+            owner_id = await self._call_store(partial(self._keys.claim, digest, our_id, ttl_s=0))  # only reads
+            # The random owner ID of a message without a message-id is kept only while it is parked.
+            has_lost_id = owner_id.startswith(_KEY_PREFIX) and (has_claimed or message.attempts > 0)
+            if has_lost_id or _is_own_claim(owner_id, our_id, delivery):
+                await self._call_store(partial(self._keys.release, digest, owner_id))
+        except DatabaseUnavailable:
+            return self._postpone({})
+        return None
 
-    async def release_unsent(self, delivery: QueueDelivery, message: OutboxMessage) -> None:
-        """Release the key of an invalid message that has passed ``check``, because its dead letter may be deleted.
-
-        If it is requeued, it claims the key again. A retry would not, so it keeps the key.
-        """
-        if not message.attempts:
-            with contextlib.suppress(Postponed):  # the claim expires instead
-                await self.release(delivery, message, True)
-
-    async def _call_store(self, call: Callable[[], Awaitable[T]], parking_headers: Headers) -> T:
+    async def _call_store(self, call: Callable[[], Awaitable[T]]) -> T:
         while True:
             try:
                 result = await call()
             except BrokerUnavailable:
                 await self._wait_for_store()
-            except DatabaseUnavailable as error:
-                raise Postponed(self._compute_outage_delay_s(), "database", headers=parking_headers) from error
             else:
                 self._outage_started_at = None
                 return result
 
-    def _compute_outage_delay_s(self) -> float:
+    def _postpone(self, headers: Headers) -> Postponed:
         now = time.monotonic()
         if self._outage_started_at is None:
             self._outage_started_at = now
-        return min(max(MIN_OUTAGE_DELAY_S, (now - self._outage_started_at) / 2), MAX_OUTAGE_DELAY_S)
+        delay_s = min(max(MIN_OUTAGE_DELAY_S, (now - self._outage_started_at) / 2), MAX_OUTAGE_DELAY_S)
+        return Postponed(delay_s, "database", headers=headers)
 
 
 def owner_headers(delivery: QueueDelivery, message: OutboxMessage) -> HeaderDict:

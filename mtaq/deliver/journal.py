@@ -11,13 +11,13 @@ from types import TracebackType
 from typing import Any, Literal, NamedTuple
 
 from mtaq.deliver.claimed import ClaimedMessage, is_first_delivery
+from mtaq.deliver.journal_codec import get_copy_number, get_outcome_name
 from mtaq.localdb.claims import Claims
 from mtaq.localdb.journal import Journal, JournalEntry
 from mtaq.model.amqp_headers import IMPORT_HEADER, REDELIVERED_HEADER
 from mtaq.model.copies import RECEIVED_STEP
 from mtaq.model.errors import ClaimConflict
 from mtaq.model.legacy_ids import list_former_keys
-from mtaq.model.outcome import Outcome
 from mtaq.model.queue_message import INBOX_TYPE, BrokerState
 
 #: Why a message may already have been sent: a process died while sending it, or another instance consumed it.
@@ -79,7 +79,7 @@ class DeliveryJournal:
     async def _peek(self, key: bytes) -> str | None:
         """Return the name of the outcome under *key*: empty if there is only an attempt, ``None`` if there is none."""
         if (entry := await self.local.look_up(key)) is not None:
-            return entry.data["outcome"]
+            return get_outcome_name(entry.data)
         return "" if self.claims.was_sending(key) else None
 
 
@@ -174,20 +174,15 @@ class Claim:
         self._claims.mark_sending(self.claimed.key)
         return None
 
-    async def record(self, outcome: Outcome, settled: bool) -> None:
-        """Durably record an outcome; *settled* says that it has nothing to publish.
+    async def record(self, entry: Mapping[str, Any], settled: bool) -> None:
+        """Durably record an encoded outcome; *settled* says that it has nothing to publish.
 
         Raises:
             BrokerUnavailable: The journal cannot be written.
         """
-        await self._journal.local.record(self.claimed.key, outcome, settled=settled)
+        await self._journal.local.record(self.claimed.key, entry, settled=settled)
         self._claims.clear_sending(self.claimed.key)
 
     def settle(self) -> None:
         """Record that the broker has confirmed the outcome's retry, DSN and results."""
         self._journal.local.settle(self.claimed.key)
-
-
-def get_copy_number(outcome: Mapping[str, Any]) -> int:
-    """Return how many identical messages without ``message_id`` had been processed when *outcome* was recorded."""
-    return int(outcome.get("number", 1))

@@ -1,11 +1,13 @@
-"""Setup and lifecycle of a delivery worker process."""
+"""Wire up the stages of delivery, and run them in a worker process."""
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, closing
+from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,33 +16,54 @@ from mtaq.broker.health import BrokerHealth, connect_with_retry
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import create_broker, declare_named_queue
 from mtaq.cluster.stores import open_stores
-from mtaq.config import Settings
+from mtaq.config import DeliverOptions, Settings
 from mtaq.config.process import GRACE_S
+from mtaq.deliver.attempt import AttemptRunner
+from mtaq.deliver.connector import Connector
 from mtaq.deliver.contents import ContentLoader
 from mtaq.deliver.delays.auto_requeue import AutoRequeuer
 from mtaq.deliver.delays.release import ReleasePolicy
+from mtaq.deliver.idempotency import DuplicateFilter
+from mtaq.deliver.journal import DeliveryJournal
+from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.names import DeliveryNames
+from mtaq.deliver.outcome_feedback import apply_feedback
+from mtaq.deliver.preparation import MessagePreparer
+from mtaq.deliver.report import DeliveryLogger
+from mtaq.deliver.results import ResultPublisher
+from mtaq.deliver.routing.accounts import SmarthostAccounts
 from mtaq.deliver.routing.hosts import ClusterHosts
-from mtaq.deliver.routing.router import NetworkContext
+from mtaq.deliver.routing.lookups import SlowLookupLimiter
+from mtaq.deliver.routing.offline import OfflineAddresses
+from mtaq.deliver.routing.router import NetworkContext, Router
 from mtaq.deliver.rules import DeliveryRules
+from mtaq.deliver.scheduler import view
 from mtaq.deliver.scheduler.counters import DeliveryCounters
+from mtaq.deliver.scheduler.dispatch import Dispatcher
 from mtaq.deliver.senders import is_sender_credible, is_trusted
-from mtaq.deliver.service import DeliveryResources, DeliveryService
+from mtaq.deliver.service import DeliveryService
+from mtaq.deliver.signing import SigningPlanner
+from mtaq.deliver.sources import SourceRotation
 from mtaq.deliver.store_sweep import sweep_store
 from mtaq.deliver.stores import open_delivery_stores
 from mtaq.deliver.tls.contexts import smtp_client_context
+from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.deliver.tls.setup import TlsManager
-from mtaq.dns.resolver import create_resolver
+from mtaq.dns.resolver import Resolver, create_resolver
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.feedback.service import PRUNE_INTERVAL_S, FeedbackService
+from mtaq.localdb.idempotency import IdempotencyKeys
+from mtaq.model.dns import DnsLookup
 from mtaq.model.queue_message import BrokerState
 from mtaq.model.times import utc_now
 from mtaq.net.addresses import is_local_ip, is_private, list_host_ips, local_networks
-from mtaq.net.slots import open_slots
+from mtaq.net.slots import ConnectionSlots, open_slots
 from mtaq.state.hostnames import Hostnames
 from mtaq.state.refresh_tokens import RefreshTokenStore
+from mtaq.state.rule_set import LiveRules
 from mtaq.state.state import create_state
 from mtaq.store.content import open_message_store
+from mtaq.telemetry.event_types import DELIVERY_WAITING
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.tasks import BackgroundTasks
 
@@ -48,6 +71,120 @@ from mtaq.telemetry.tasks import BackgroundTasks
 ARC_LOOKUP_TIMEOUT_S = 20.0
 #: Maximum delay for batching acks. This is safe because the journal catches redeliveries.
 MAX_ACK_DELAY_S = 0.02
+
+
+@dataclass(kw_only=True)
+class DeliveryResources:
+    """The resources that the delivery service depends on.
+
+    Attributes:
+        broker: The message queues.
+        journal: Claims on messages in flight, and the durable record of their outcomes.
+        content_loader: Access to the message store.
+        idempotency_keys: Claimed idempotency keys.
+        slots: The instance's connection slots.
+        counters: Shared rate limit counters.
+        rules: The active runtime rules.
+        new_dns_lookup: Creates a DNS lookup for one ARC validation; ``None`` disables validation.
+        declare: Declares queues named by messages; ``None`` if ``rabbitmq-declare`` is off.
+        hosts: The owners of the cluster's source IPs; ``None`` on a single host.
+        feedback: Prepares mail for feedback; ``None`` if those features are off.
+        clock: Timezone-aware wall clock.
+        sleep: Replaceable in tests.
+    """
+
+    broker: Broker
+    journal: DeliveryJournal
+    content_loader: ContentLoader
+    idempotency_keys: IdempotencyKeys
+    slots: ConnectionSlots
+    counters: DeliveryCounters
+    rules: LiveRules
+    resolver: Resolver
+    tls: TlsPolicies
+    network: NetworkContext
+    events: EventLog
+    new_dns_lookup: Callable[[], DnsLookup] | None = None
+    declare: Callable[[str], Awaitable[None]] | None = None
+    hosts: ClusterHosts | None = None
+    feedback: OutgoingFeedback | None = None
+    refresh_tokens: RefreshTokenStore | None = None
+    clock: Callable[[], datetime]
+    rng: random.Random
+    sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
+
+
+class DeliveryPipeline:
+    """The delivery service and the stages behind it. Nothing runs until ``service.start``."""
+
+    def __init__(self, initial_options: DeliverOptions, names: DeliveryNames, resources: DeliveryResources) -> None:
+        self._resources = resources
+        self.options = options = LiveOptions(initial_options)
+        rules, events, clock, rng = resources.rules, resources.events, resources.clock, resources.rng
+        now = asyncio.get_running_loop().time
+        logger = DeliveryLogger(events, now=now)
+        router = Router(options, resolver=resources.resolver, rules=rules, network=resources.network, rng=rng)
+        self._accounts = accounts = SmarthostAccounts(router, rules, events, resources.refresh_tokens)
+        self._offline_addresses = OfflineAddresses(now=now, on_offline=logger.log_offline)
+        connector = Connector(
+            options, tls=resources.tls, router=router, accounts=accounts, network=resources.network,
+            ehlo_name=names.ehlo_name, now=now, offline=self._offline_addresses, rules=rules,
+        )  # fmt: skip
+        self._dispatcher = dispatcher = Dispatcher(
+            options, connector=connector, slots=resources.slots, counters=resources.counters, rng=rng,
+            on_full=partial(events.write, DELIVERY_WAITING), on_backoff=logger.log_backoff,
+            is_congested=lambda: 2 * len(self.service.tasks) > names.prefetch, prefetch=names.prefetch,
+        )  # fmt: skip
+        self.delivery_rules = DeliveryRules(rules, events=events, rng=rng, on_flood=dispatcher.schedule_recheck)
+        self._sources = SourceRotation(
+            options, dispatcher=dispatcher, accounts=accounts, delivery_rules=self.delivery_rules, tls=resources.tls,
+            hosts=resources.hosts, events=events, clock=clock, rng=rng,
+        )  # fmt: skip
+        signing_planner = SigningPlanner(
+            options, rules, names, new_dns_lookup=resources.new_dns_lookup, events=events, clock=clock
+        )
+        attempt_runner = AttemptRunner(
+            options, router=router, accounts=accounts, sources=self._sources, delivery_rules=self.delivery_rules,
+            signing_planner=signing_planner, tls=resources.tls, feedback=resources.feedback,
+            lookups=SlowLookupLimiter(prefetch=names.prefetch, rng=rng), close_idle=dispatcher.close_idle,
+            events=events, clock=clock, rng=rng,
+        )  # fmt: skip
+        preparer = MessagePreparer(
+            options, outbox=names.outbox, journal=resources.journal, rules=rules,
+            duplicate_filter=DuplicateFilter(resources.idempotency_keys, wait=self._wait_for_disk),
+            content_loader=resources.content_loader, feedback=resources.feedback, wait_for_disk=self._wait_for_disk,
+            events=events, clock=clock,
+        )  # fmt: skip
+        publisher = ResultPublisher(
+            names, broker=resources.broker, content_loader=resources.content_loader, declare=resources.declare,
+            events=events, clock=clock, sleep=resources.sleep,
+        )  # fmt: skip
+        on_outcome = None if resources.feedback is None else partial(apply_feedback, resources.feedback, router)
+        self.service: DeliveryService = DeliveryService(
+            options, names, broker=resources.broker, hosts=resources.hosts, journal=resources.journal, rules=rules,
+            preparer=preparer, attempt_runner=attempt_runner, dispatcher=dispatcher,
+            content_loader=resources.content_loader, publisher=publisher, on_outcome=on_outcome, logger=logger,
+            events=events, clock=clock, rng=rng, sleep=resources.sleep,
+        )  # fmt: skip
+        rules.on_change(lambda rule_types: dispatcher.schedule_recheck())
+
+    async def _wait_for_disk(self) -> None:
+        await self.service.wait_for_disk()
+
+    def reload(self, options: DeliverOptions) -> None:
+        """Apply *options* to subsequent messages and connections."""
+        self.options.current = options
+        self._accounts.refresh()
+        self._dispatcher.schedule_recheck()  # waiting mail may have another route now
+
+    def show(self, topic: str) -> list[view.Row]:
+        """Return this process's rows for ``sites`` or ``connections``; other topics have none."""
+        if topic == "sites":
+            backoffs = self._sources.ip_backoff.list_active(self._resources.clock())
+            skipped = [*self._offline_addresses.list_offline(), *backoffs]
+            return view.site_rows(self._dispatcher, skipped, self._resources.rules)
+        now = asyncio.get_running_loop().time()
+        return view.connection_rows(self._dispatcher, now) if topic == "connections" else []
 
 
 class DeliveryWorker:
@@ -77,7 +214,7 @@ class DeliveryWorker:
         self._counters.shares = self._stores.shares
         stack.push_async_callback(self._broker.close)
         stack.push_async_callback(self._state.stop)
-        self._service: DeliveryService | None = None
+        self._pipeline: DeliveryPipeline | None = None
         self._worker_number = number
         self._is_first_worker = is_first
         self._reload_callbacks: list[Callable[[Settings], None]] = []
@@ -90,7 +227,7 @@ class DeliveryWorker:
     @property
     def broker_state(self) -> BrokerState:
         """The state of the broker connection."""
-        state = self._broker.state if self._service is not None else BrokerState.DOWN
+        state = self._broker.state if self._pipeline is not None else BrokerState.DOWN
         return self._broker_health.state if state is BrokerState.UP else state
 
     def describe_obstacle(self) -> str:
@@ -165,16 +302,16 @@ class DeliveryWorker:
             server_id=settings.process.server_id,
             prefetch=queues.rabbitmq_qos,
         )
-        service = DeliveryService(settings.deliver, names, resources)
+        pipeline = DeliveryPipeline(settings.deliver, names, resources)
         stack = self._exit_stack
         await tls.start()
         stack.push_async_callback(tls.stop)
-        service.start()
-        stack.push_async_callback(service.stop, GRACE_S)
+        pipeline.service.start()
+        stack.push_async_callback(pipeline.service.stop, GRACE_S)
         stack.push_async_callback(self._stores.peers.announce_shutdown)
-        self._service = service
-        self._reload_callbacks += [lambda settings: service.reload(settings.deliver), tls.reload]
-        requeuer = self._build_auto_requeuer()
+        self._pipeline = pipeline
+        self._reload_callbacks += [lambda settings: pipeline.reload(settings.deliver), tls.reload]
+        requeuer = self._build_auto_requeuer(pipeline)
         requeuer.start()
         stack.push_async_callback(requeuer.stop)
         if hosts is not None:
@@ -216,7 +353,7 @@ class DeliveryWorker:
 
     def show(self, topic: str) -> Sequence[Mapping[str, Any]]:
         """Return this process's rows for a ``mtaq show`` topic."""
-        return self._service.show(topic) if self._service is not None else []
+        return self._pipeline.show(topic) if self._pipeline is not None else []
 
     def reload(self, settings: Settings) -> None:
         """Apply the reloadable settings to new attempts."""
@@ -232,17 +369,15 @@ class DeliveryWorker:
         if not self._stores.handle_broadcast(body):
             self._state.on_change_notification(body)
 
-    def _build_auto_requeuer(self) -> AutoRequeuer:
+    def _build_auto_requeuer(self, pipeline: DeliveryPipeline) -> AutoRequeuer:
         rules = self._state.rules
         release_policy = ReleasePolicy(
-            self._settings.deliver,
+            pipeline.options,
             rules=rules,
-            # Only used for jitter.
-            delivery_rules=DeliveryRules(rules, events=self._events, rng=random.Random(), on_flood=lambda: None),  # noqa: S311
+            delivery_rules=pipeline.delivery_rules,
             counters=self._counters,
             clock=utc_now,
         )
-        self._reload_callbacks.append(lambda settings: release_policy.reload(settings.deliver))
         requeuer = AutoRequeuer(
             release_policy,
             broker=self._broker,

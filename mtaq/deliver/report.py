@@ -6,27 +6,33 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.category import failure_scope
 from mtaq.deliver.claimed import ClaimedMessage
 from mtaq.deliver.delays.parking import PARKING_REASONS, Postponed
 from mtaq.deliver.journal import DuplicateRisk
+from mtaq.deliver.journal_codec import get_copy_id, get_outcome_name
+from mtaq.deliver.preparation import NotDue
+from mtaq.deliver.routing.router import Target
+from mtaq.deliver.scheduler.backoff import Overload
+from mtaq.deliver.scheduler.ready import ReadyQueue
 from mtaq.mime.headers import unfold
 from mtaq.mime.words import decode_header_bytes, decode_words
-from mtaq.model.amqp_headers import PARKED_UNTIL_HEADER, REDELIVERED_HEADER, UNRECORDED_HEADER
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
-from mtaq.model.outcome import Outcome
-from mtaq.model.times import parse_time, utc_now
+from mtaq.model.outcome import AttemptOutcome, Deferred, Delivered, DsnFields, Parked
+from mtaq.model.times import utc_now
 from mtaq.telemetry.batched_counter import BatchedCounter
 from mtaq.telemetry.event_types import (
+    DELIVERY_BACKOFF,
     DELIVERY_BCC_IGNORED,
     DELIVERY_DEFERRED,
     DELIVERY_DELIVERED,
     DELIVERY_DUPLICATE,
     DELIVERY_FAILED,
+    DELIVERY_HOST_OFFLINE,
     DELIVERY_PARKED,
     DELIVERY_REROUTED,
     DELIVERY_THROTTLED,
@@ -79,60 +85,47 @@ class DeliveryLogger:
         }
         self._next_log_at: dict[tuple[str, str | None], float] = {}
 
-    def log_parked(self, claimed_message: ClaimedMessage, postponement: Postponed, until: datetime) -> None:
-        """Log and count a parked message."""
-        _PARKED_COUNTERS[postponement.reason].inc()
-        message = claimed_message.message
-        self._events.write(
-            DELIVERY_PARKED,
-            _build_history_detail(claimed_message, ()),
-            message_id=message.message_id,
-            copy_id=message.copy_id,
-            parent_copy_id=_get_parent_id(claimed_message),
-            reverse_path=message.envelope,
-            forward_path=message.recipient,
-            tags=",".join(message.tags) or None,
-            site=postponement.site or None,
-            egress_source=postponement.source,
-            reason=postponement.reason,
-            next_attempt_at=until,
-        )
-        if postponement.reason == "throttle" and self._should_log_throttle(postponement):
-            self._events.write(
-                DELIVERY_THROTTLED, site=postponement.site, egress_source=postponement.source, next_attempt_at=until
-            )
-
-    def log_rerouted(self, message: OutboxMessage, source: str | None, queue: str) -> None:
-        """Log and count a message that is passed to another host."""
-        REROUTED.inc()
-        self._events.write(
-            DELIVERY_REROUTED,
-            message_id=message.message_id,
-            copy_id=message.copy_id,
-            forward_path=message.recipient,
-            egress_source=source,
-            queue=queue,
-        )
-
-    def log_scheduled(self, claimed_message: ClaimedMessage, until: datetime) -> None:
-        """Log a message that its sender scheduled for later.
+    def log_parked(self, claimed_message: ClaimedMessage, cause: Postponed | NotDue, outcome: Parked) -> None:
+        """Log and count a message that is parked, scheduled or passed to another host.
 
         Nothing is logged for a retry that returned early, so that its status remains deferred.
         """
-        message = claimed_message.message
-        if not message.attempts:
+        message, until = claimed_message.message, outcome.due_at
+        if isinstance(cause, NotDue):
+            if not message.attempts:
+                self._write_parked(claimed_message, "scheduled", until, {})
+        elif outcome.host_queue is not None:
+            REROUTED.inc()
             self._events.write(
-                DELIVERY_PARKED,
-                _build_history_detail(claimed_message, ()),
+                DELIVERY_REROUTED,
                 message_id=message.message_id,
                 copy_id=message.copy_id,
-                parent_copy_id=_get_parent_id(claimed_message),
-                reverse_path=message.envelope,
                 forward_path=message.recipient,
-                tags=",".join(message.tags) or None,
-                reason="scheduled",
-                next_attempt_at=until,
+                egress_source=cause.source,
+                queue=outcome.host_queue,
             )
+        else:
+            _PARKED_COUNTERS[cause.reason].inc()
+            path: Fields = {"site": cause.site or None, "egress_source": cause.source}
+            self._write_parked(claimed_message, cause.reason, until, path)
+            if cause.reason == "throttle" and self._should_log_throttle(cause):
+                self._events.write(
+                    DELIVERY_THROTTLED, site=cause.site, egress_source=cause.source, next_attempt_at=until
+                )
+
+    def _write_parked(self, claimed_message: ClaimedMessage, reason: str, until: datetime, path: Fields) -> None:
+        message = claimed_message.message
+        fields: Fields = {
+            "message_id": message.message_id,
+            "copy_id": message.copy_id,
+            "parent_copy_id": _get_parent_id(claimed_message),
+            "reverse_path": message.envelope,
+            "forward_path": message.recipient,
+            "tags": ",".join(message.tags) or None,
+        }
+        fields.update(path)
+        fields["reason"], fields["next_attempt_at"] = reason, until
+        self._events.write(DELIVERY_PARKED, _build_history_detail(claimed_message, ()), **fields)
 
     def _should_log_throttle(self, postponement: Postponed) -> bool:
         now, key = self._now(), (postponement.site, postponement.source)
@@ -157,27 +150,24 @@ class DeliveryLogger:
                 reason=sent_status,
             )
 
-    def log_duplicate(self, claimed_message: ClaimedMessage, outcome: Outcome) -> None:
-        """Log the redelivery of a message that already has an outcome."""
+    def log_duplicate(self, claimed_message: ClaimedMessage, entry: Mapping[str, Any]) -> None:
+        """Log the redelivery of a message that already has a journal entry."""
         message = claimed_message.message
         self._events.write(
             DELIVERY_DUPLICATE,
             message_id=message.message_id,
-            copy_id=message.copy_id if claimed_message.delivery.publish_id else outcome.get("id"),
+            copy_id=message.copy_id if claimed_message.delivery.publish_id else get_copy_id(entry),
             attempt=message.attempts + 1,
             reverse_path=message.envelope,
             forward_path=message.recipient,
-            outcome=outcome["outcome"],
+            outcome=get_outcome_name(entry),
         )
 
-    def log_outcome(self, claimed_message: ClaimedMessage, attempt_result: AttemptResult, outcome: Outcome) -> None:
+    def log_outcome(
+        self, claimed_message: ClaimedMessage, attempt_result: AttemptResult, outcome: AttemptOutcome
+    ) -> None:
         """Log and count the outcome of an attempt."""
-        message, result, peer, outcome_name = (
-            claimed_message.message,
-            outcome["result"],
-            attempt_result.peer,
-            outcome["outcome"],
-        )
+        message, result, peer, outcome_name = claimed_message.message, outcome.result, attempt_result.peer, outcome.name
         fields: Fields = {
             "message_id": message.message_id,
             "copy_id": message.copy_id,
@@ -193,14 +183,14 @@ class DeliveryLogger:
             "reply_text": result["description"],
             "state": attempt_result.state,
             "result": attempt_result.result,
-            "concerns": None if outcome_name == "delivered" else failure_scope(attempt_result),
+            "concerns": None if isinstance(outcome, Delivered) else failure_scope(attempt_result),
             "size_bytes": len(message.content) if message.key is None else message.size_bytes,
             "duration_ms": result["duration"],
         }
         if attempt_result.reason or attempt_result.suppress_dsn:
             fields["reason"] = attempt_result.reason or REPEATED
-        if "next" in outcome:
-            fields["next_attempt_at"] = parse_time(outcome["next"])
+        if isinstance(outcome, Deferred):
+            fields["next_attempt_at"] = outcome.due_at
         if peer is not None:
             fields["mx_host"] = peer.host
             fields["remote_ip"] = peer.destination
@@ -209,13 +199,32 @@ class DeliveryLogger:
         event = _OUTCOME_EVENTS[outcome_name]
         self._attempt_counters[outcome_name].inc()
         detail = _build_history_detail(claimed_message, () if peer is None else peer.transcript)
-        if outcome_name == "delivered":
+        if isinstance(outcome, Delivered):
             detail.delivered_properties = message.properties
         self._events.write(event, detail, **fields)
-        if "notice" in outcome:
-            self._log_dsn(message, outcome["notice"])
+        if outcome.dsn is not None:
+            self._log_dsn(message, outcome.dsn)
         if message.template is not None and not message.attempts:
             self._log_ignored_bcc(message)
+
+    def log_offline(self, source: str | None, target: Target, reason: str) -> None:
+        """Log that an MX host's address is skipped for a while."""
+        self._events.write(
+            DELIVERY_HOST_OFFLINE, mx_host=target.host, remote_ip=target.address, egress_source=source, reason=reason
+        )
+
+    def log_backoff(self, queue: ReadyQueue, overload: Overload, result: AttemptResult) -> None:
+        """Log that a reply has lowered a site's connection limit."""
+        self._events.write(
+            DELIVERY_BACKOFF,
+            site=queue.route.site,
+            egress_source=queue.source,
+            reason=overload,
+            connections=int(queue.backoff_limit),
+            reply_code=result.code,
+            enhanced_code=result.status,
+            reply_text=result.description,
+        )
 
     def _log_ignored_bcc(self, message: OutboxMessage) -> None:
         """Warn rather than dead-letter, because the script may have published the other copies itself."""
@@ -230,7 +239,7 @@ class DeliveryLogger:
                 reason=str(error),
             )
 
-    def _log_dsn(self, message: OutboxMessage, dsn: Mapping[str, str]) -> None:
+    def _log_dsn(self, message: OutboxMessage, dsn: DsnFields) -> None:
         _DSN_COUNTERS[dsn["kind"]].inc()
         self._events.write(
             MESSAGE_RETURNED,
@@ -264,15 +273,6 @@ def _extract_subject(message: OutboxMessage, header_section: bytes) -> object:
     return text.strip()
 
 
-def is_in_history(claimed_message: ClaimedMessage) -> bool:
-    """Return whether the message was already saved in the message history when it was first consumed."""
-    message, headers = claimed_message.message, claimed_message.delivery.headers
-    if UNRECORDED_HEADER.is_in(headers):
-        return False
-    was_scheduled = message.due_at is not None and REDELIVERED_HEADER.is_in(headers)
-    return message.attempts > 0 or PARKED_UNTIL_HEADER.is_in(headers) or was_scheduled
-
-
 def _build_history_detail(claimed_message: ClaimedMessage, transcript: Sequence[Chunk]) -> EventDetail:
     """Return the extra data for the message history: the outbox message and the SMTP transcript."""
     message, headers, header_section = (
@@ -281,7 +281,7 @@ def _build_history_detail(claimed_message: ClaimedMessage, transcript: Sequence[
         header_prefix(claimed_message.message.content),
     )
     subject = _extract_subject(message, header_section)
-    if is_in_history(claimed_message):
+    if claimed_message.is_in_history:
         return EventDetail(headers, header_prefix=header_section, transcript=transcript, subject=subject)
     content = message.content
     size_bytes = len(content) if message.key is None else message.size_bytes if content else 0

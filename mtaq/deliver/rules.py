@@ -110,7 +110,7 @@ class DeliveryRules:
     def check_pause(
         self, path: DeliveryPath, sender_domain: str, message: OutboxMessage, now: datetime
     ) -> Postponed | None:
-        """Return a ``Postponed`` exception if delivery of the message is paused, otherwise ``None``."""
+        """Return a postponement if delivery of the message is paused, otherwise ``None``."""
         rules = self.rules
         pause = find_pause(
             rules,

@@ -19,7 +19,7 @@ import asyncio
 import contextlib
 import secrets
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -46,13 +46,13 @@ from mtaq.cluster.journal_table import (
 )
 from mtaq.cluster.lease import Lease
 from mtaq.deliver.claimed import ClaimedMessage, is_first_delivery
-from mtaq.deliver.journal import Claim, DeliveryJournal, DuplicateRisk, EarlierAttempt, get_copy_number
+from mtaq.deliver.journal import Claim, DeliveryJournal, DuplicateRisk, EarlierAttempt
+from mtaq.deliver.journal_codec import get_copy_number, get_outcome_name, summarize_entry
 from mtaq.deliver.other_instances import UnsharedPeers
 from mtaq.deliver.scheduler.dispatch import ShuttingDown
 from mtaq.localdb.claims import Claims
 from mtaq.localdb.journal import Journal, JournalEntry
 from mtaq.model.errors import BadMessage, BrokerUnavailable, ClaimConflict
-from mtaq.model.outcome import Outcome
 from mtaq.model.queue_message import QueueDelivery
 from mtaq.telemetry.event_types import DELIVERY_UNCERTAIN
 from mtaq.telemetry.events import EventLog
@@ -116,9 +116,9 @@ class SharedClaim(Claim):
         """See ``SharedJournal.mark_sending``."""
         return self._shared_journal.mark_sending(self)
 
-    async def record(self, outcome: Outcome, settled: bool) -> None:
+    async def record(self, entry: Mapping[str, Any], settled: bool) -> None:
         """See ``SharedJournal.record``."""
-        await self._shared_journal.record(self, outcome, settled=settled)
+        await self._shared_journal.record(self, entry, settled=settled)
         self._claims.clear_sending(self.key)
 
     def settle(self) -> None:
@@ -215,7 +215,7 @@ class SharedJournal(DeliveryJournal):
             row = await self._table.read(to_row_key(key))
             if row is not None and row.number:
                 entry = _build_entry(row)
-                return "" if entry is None else entry.data["outcome"]
+                return "" if entry is None else get_outcome_name(entry.data)
         return await super()._peek(key)
 
     def activate(self, claim: SharedClaim) -> None:
@@ -296,19 +296,17 @@ class SharedJournal(DeliveryJournal):
         else:
             self._table.post(RowChange(row.key, SETTLED, row.number, claim.outcome_name))
 
-    async def record(self, claim: SharedClaim, outcome: Outcome, *, settled: bool) -> None:
-        """Durably record an outcome.
+    async def record(self, claim: SharedClaim, entry: Mapping[str, Any], *, settled: bool) -> None:
+        """Durably record an encoded outcome.
 
         Raises:
             BrokerUnavailable: Neither journal can be written.
             ClaimConflict: Another process has handled the message, and this one has not sent it.
         """
         key = claim.key
-        outcome_name = claim.outcome_name = outcome["outcome"]
-        state, outcome_text = (SETTLED, outcome_name) if settled else (RECORDED, encode_outcome(outcome))
-        is_accepted = await self._write(
-            claim, RowChange(to_row_key(key), state, get_copy_number(outcome), outcome_text)
-        )
+        outcome_name = claim.outcome_name = get_outcome_name(entry)
+        state, outcome_text = (SETTLED, outcome_name) if settled else (RECORDED, encode_outcome(entry))
+        is_accepted = await self._write(claim, RowChange(to_row_key(key), state, get_copy_number(entry), outcome_text))
         if is_accepted:
             return
         if is_accepted is None:
@@ -317,7 +315,7 @@ class SharedJournal(DeliveryJournal):
             # A row that this claim did not write belongs to another copy, even if this process sent that one too.
             is_unclaimed = claim.row is None and bool(claim.claimed.delivery.publish_id)
             owner = secrets.randbits(63) if is_unclaimed else self._lease.id
-            await self._copier.record(key, outcome, settled=settled, owner=owner, log_fields=_build_log_fields(claim))
+            await self._copier.record(key, entry, settled=settled, owner=owner, log_fields=_build_log_fields(claim))
             await self._gaps.announce()
         elif claim.has_sent:  # this process was cut off or taken for dead
             self._events.write(DELIVERY_UNCERTAIN, **_build_log_fields(claim), reason="elsewhere")
@@ -344,7 +342,7 @@ class SharedJournal(DeliveryJournal):
             if shared_entry is not None and (
                 entry is None or get_copy_number(entry.data) <= get_copy_number(shared_entry.data)
             ):
-                entry, claim.outcome_name = shared_entry, shared_entry.data["outcome"]
+                entry, claim.outcome_name = shared_entry, get_outcome_name(shared_entry.data)
             copies = _estimate_copies(row, is_in_doubt=is_in_doubt)
 
         was_sending = row is not None and row.state in (SENDING, INTERRUPTED)
@@ -466,10 +464,12 @@ def _build_entry(row: JournalRow) -> JournalEntry | None:
     if not handled_count:
         return None
     outcome_text = row.outcome or "delivered"
-    data: Any = orjson.loads(outcome_text) if outcome_text.startswith("{") else {"outcome": outcome_text}
+    data: Any = (
+        orjson.loads(outcome_text) if outcome_text.startswith("{") else summarize_entry(outcome_text, row.number)
+    )
     if row.state in (RECORDED, UNPUBLISHED):
         return JournalEntry(data, settled=False)
-    return JournalEntry({"outcome": data["outcome"], "number": handled_count}, settled=True)
+    return JournalEntry(summarize_entry(get_outcome_name(data), handled_count), settled=True)
 
 
 def _estimate_copies(row: JournalRow, *, is_in_doubt: bool) -> int:

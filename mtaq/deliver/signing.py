@@ -21,6 +21,7 @@ from typing import Any
 from mtaq.config.providers import SmarthostProvider, load_smarthost_providers
 from mtaq.deliver.alignment import AlignmentChecker
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.signing_keys import SigningKeyCache
 from mtaq.mailauth.arc import check_arc
@@ -160,14 +161,11 @@ class _SigningPlan:
 
 
 class SigningPlanner:
-    """Determines which keys sign a message.
-
-    Attributes:
-        convert_8bit: ``delivery-convert-8bit``; may be replaced at any time.
-    """
+    """Determines which keys sign a message."""
 
     def __init__(
         self,
+        options: LiveOptions,
         rules: LiveRules,
         names: DeliveryNames,
         *,
@@ -181,6 +179,7 @@ class SigningPlanner:
             new_dns_lookup: Creates a DNS lookup for one ARC validation or DMARC check. Without it, only chains
                 validated on receipt are extended.
         """
+        self._options = options
         self._rules = rules
         self._names = names
         self._new_dns_lookup = new_dns_lookup
@@ -188,7 +187,6 @@ class SigningPlanner:
         self._clock = clock
         self._keys = SigningKeyCache()
         self._alignment = AlignmentChecker(new_dns_lookup)
-        self.convert_8bit = True
 
     async def plan(self, message: OutboxMessage, transaction: Transaction, provider: str | None = None) -> Transaction:
         """Return *transaction* with a signing plan attached, or unchanged if it needs none.
@@ -221,7 +219,7 @@ class SigningPlanner:
             seal_request=seal_request,
             clock=self._clock,
             log_unsigned=lambda reason: self._log_unsigned(message, reason),
-            convert_8bit=self.convert_8bit,
+            convert_8bit=self._options.current.delivery_convert_8bit,
         )
         if preset is not None:
             plan = _restrict_plan(plan, preset)

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from mtaq.deliver.delays.parking import Postponed
 from mtaq.limits.memory import MemoryBudget, MemoryLease
+from mtaq.model.errors import MtaqError
 from mtaq.model.message import StoredBody
 from mtaq.model.records import replace
 from mtaq.model.stored_key import StoredKey
@@ -26,6 +26,10 @@ MAX_LOADED_BYTES = 25_000_000
 #: Well within the five minutes that a server waits for a command (RFC 5321 §4.5.3.2.7).
 MEMORY_WAIT_S = 60.0
 MAX_CACHED_SCANS = 1000
+
+
+class NoMemoryForBody(MtaqError):
+    """Other large messages have used the memory budget for ``MEMORY_WAIT_S``."""
 
 
 class _BodyScan(NamedTuple):
@@ -55,7 +59,7 @@ class BodyLoader:
             lease: Grows by the size of a large body that is loaded.
 
         Raises:
-            Postponed: Other large messages have used the memory budget for too long.
+            NoMemoryForBody: The message must wait.
             StoreError: The body cannot be read.
         """
         body = transaction.stored
@@ -70,7 +74,7 @@ class BodyLoader:
             elif peer.chunking and peer.binarymime:
                 return transaction
             if not await lease.reserve(body.size_bytes, timeout_s=MEMORY_WAIT_S):
-                raise Postponed(MEMORY_WAIT_S, "storage")
+                raise NoMemoryForBody
         return replace(transaction, content=await body.read(transaction.content), stored=None, stored_bytes=0)
 
     async def _scan(self, body: StoredBody) -> _BodyScan:

@@ -24,7 +24,6 @@ import orjson
 
 from mtaq.localdb.group_commit import GroupCommit, OnState
 from mtaq.localdb.local_store import PRUNE_BATCH_SIZE, PrunedStore, StoreSpec
-from mtaq.model.outcome import Outcome
 from mtaq.storage import catalogue
 
 RETENTION_S = 7 * 86400
@@ -51,11 +50,11 @@ class JournalEntry(NamedTuple):
     """A journal entry.
 
     Attributes:
-        data: The recorded outcome.
+        data: The outcome, as ``mtaq.deliver.journal_codec`` has encoded it.
         settled: Whether its retries, bounces and results are confirmed.
     """
 
-    data: Outcome
+    data: Mapping[str, Any]
     settled: bool
 
 

@@ -12,7 +12,7 @@ from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, cast
+from typing import Any
 
 import orjson
 
@@ -20,14 +20,13 @@ from mtaq.config import DeliverOptions, DeliveryTimeouts
 from mtaq.config.storage import StorageOptions
 from mtaq.deliver.contents import ContentLoader
 from mtaq.deliver.journal import DeliveryJournal
+from mtaq.deliver.main import DeliveryPipeline, DeliveryResources
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.routing.router import NetworkContext
-from mtaq.deliver.service import DeliveryResources, DeliveryService
 from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.localdb.journal import JournalEntry
 from mtaq.model.dns import MxHost
 from mtaq.model.errors import BrokerUnavailable, NoSuchDomain, TooLarge, UnconfirmedPublish
-from mtaq.model.outcome import Outcome
 from mtaq.model.queue_message import OUTBOX_TYPE, BrokerState, QueueDelivery, QueueMessage
 from mtaq.net.addresses import is_local_ip, is_private
 from mtaq.net.tls import client_context
@@ -223,7 +222,7 @@ class FakeJournal:
         self.asked += 1
         await asyncio.sleep(0)
         entry = self.entries.get(key)
-        return None if entry is None else JournalEntry(cast(Outcome, entry.data), entry.settled)
+        return None if entry is None else JournalEntry(entry.data, entry.settled)
 
 
 class FakeClaims:
@@ -441,9 +440,10 @@ class DeliveryHarness:
         self.control = self.control or live_rules(self.clock)
         self.slept: list[float] = []
         self.kept: deque[Any] = deque()
-        self.service = self._service()
+        self.pipeline = self._build_pipeline()
+        self.service = self.pipeline.service
 
-    def _service(self) -> DeliveryService:
+    def _build_pipeline(self) -> DeliveryPipeline:
         events = EventLog(self.lines, node="test", clock=self.clock, level="debug")
         events.history = self.kept
         resources = DeliveryResources(
@@ -465,7 +465,7 @@ class DeliveryHarness:
             rng=random.Random(1),
             sleep=self.sleep or self._sleep,
         )
-        return DeliveryService(self.options, self.names, resources)
+        return DeliveryPipeline(self.options, self.names, resources)
 
     async def _sleep(self, seconds: float) -> None:
         """Record the delay and yield to other tasks, without waiting that long."""

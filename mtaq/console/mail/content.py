@@ -15,11 +15,9 @@ from mtaq.console.mail.selection import MessageSelection
 from mtaq.console.problems import FieldError
 from mtaq.console.schemas import MessageRow
 from mtaq.console.snapshot import ConsoleState
-from mtaq.deliver.attempt_result import HostFailure
 from mtaq.deliver.contents import ContentLoader, needs_store
-from mtaq.deliver.delays.parking import Postponed
 from mtaq.deliver.intake import prepare_content
-from mtaq.model.errors import BadMessage, StoreError
+from mtaq.model.errors import BadMessage, ContentLost, StoreError
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.times import utc_now
 from mtaq.templating.render import add_sample_link, render_message_async
@@ -46,9 +44,9 @@ async def open_content(loader: ContentLoader, body: bytes) -> AsyncIterator[byte
         head, stored_body = prepare_content(message)
     except BadMessage as error:
         raise FieldError("", f"Invalid message: {error}") from error
-    except HostFailure as error:
+    except ContentLost as error:
         raise FieldError("", "The content is no longer in the message store.", 410) from error
-    except Postponed as error:
+    except StoreError as error:
         raise FieldError("", "The message store is unavailable. Try again later.", 503) from error
 
     async def stream() -> AsyncIterator[bytes]:

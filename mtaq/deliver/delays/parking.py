@@ -6,7 +6,7 @@ along with the site and reason that requeue scans filter on.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
 from typing import Literal, get_args
 
@@ -40,7 +40,8 @@ _MAX_PARK_COUNT = 100
 _MAX_SITE_CHARS = 500
 
 
-class Postponed(Exception):
+@dataclass(slots=True)
+class Postponed:
     """No attempt was made, and the message should be parked.
 
     Attributes:
@@ -54,27 +55,15 @@ class Postponed(Exception):
         headers: Further AMQP headers for the parked copy.
     """
 
-    def __init__(
-        self,
-        wait_s: float,
-        reason: ParkingReason,
-        *,
-        reservation_key: bytes = b"",
-        site: str = "",
-        source: str | None = None,
-        route: str | None = None,
-        is_held: bool = False,
-        headers: Headers | None = None,
-    ) -> None:
-        super().__init__(f"{reason}, {wait_s:.1f} s")
-        self.wait_s = wait_s
-        self.reason: ParkingReason = reason
-        self.reservation_key = reservation_key
-        self.site = site
-        self.source = source
-        self.route = route
-        self.is_held = is_held
-        self.headers = headers or {}
+    wait_s: float
+    reason: ParkingReason
+    _: KW_ONLY
+    reservation_key: bytes = b""
+    site: str = ""
+    source: str | None = None
+    route: str | None = None
+    is_held: bool = False
+    headers: Headers = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from typing import Any
 
-from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import HostFailure
 from mtaq.deliver.cancellation import Candidate, find_cancellation
 from mtaq.deliver.delays.requeue import QueuedMail, mark_for_requeue
 from mtaq.deliver.intake import parse_envelope
+from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.routing.limits import possible_limits
 from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.cluster_limiter import create_limiter
@@ -43,7 +43,7 @@ class ReleasePolicy:
 
     def __init__(
         self,
-        options: DeliverOptions,
+        options: LiveOptions,
         *,
         rules: LiveRules,
         delivery_rules: DeliveryRules,
@@ -56,10 +56,6 @@ class ReleasePolicy:
         self._counters = counters
         self._clock = clock
         self._snapshot = self._snapshot_rules()
-
-    def reload(self, options: DeliverOptions) -> None:
-        """Apply changed *options*."""
-        self._options = options
 
     def poll_changes(self) -> bool:
         """Return whether a rule has changed or expired since the last call in a way that may let parked mail go out."""
@@ -117,12 +113,12 @@ class ReleasePolicy:
         return mail.cause == "warm-up" and not self._is_daily_cap_reached(mail)
 
     def _list_reservation_keys(self, mail: QueuedMail) -> list[str]:
-        candidates = possible_limits(self.rules, self._get_delivery_path(mail), self._options)
+        candidates = possible_limits(self.rules, self._get_delivery_path(mail), self._options.current)
         return [PathLimiter(limits, None, self._counters).reservation_key.hex() for limits in candidates]
 
     def _is_paused(self, mail: QueuedMail) -> bool:
-        message = self._delivery_rules.apply_rewrites(decode_outbox(mail.raw.body), self._options)
-        sender, recipient = parse_envelope(message, self._options)
+        message = self._delivery_rules.apply_rewrites(decode_outbox(mail.raw.body), self._options.current)
+        sender, recipient = parse_envelope(message, self._options.current)
         route = ROUTE_HEADER.read(mail.headers) or None
         path = DeliveryPath(domain=recipient.domain, site=mail.site or None, source=mail.source, route=route)
         return (

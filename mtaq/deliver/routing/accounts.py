@@ -169,7 +169,8 @@ class SmarthostAccounts:
             isinstance(route.credentials, OAuth2Login) or (result.code or 0) < 500
         )
         return min(
-            SHORT_PROBE_INTERVAL_S if uses_short_interval else PROBE_INTERVAL_S, self._router.options.retry_interval[0]
+            SHORT_PROBE_INTERVAL_S if uses_short_interval else PROBE_INTERVAL_S,
+            self._router.options.current.retry_interval[0],
         )
 
     def _log_token_status(self, route: str, error: TokenError | None) -> None:

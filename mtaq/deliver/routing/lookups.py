@@ -42,16 +42,13 @@ class SlowLookupLimiter:
 
     async def run(
         self, domain: str, lookup: Callable[[], Coroutine[Any, Any, T]], parking_state: ParkingState | None = None
-    ) -> T:
-        """Run a DNS or MTA-STS lookup and return its result.
+    ) -> T | Postponed:
+        """Run a DNS or MTA-STS lookup and return its result, unless it is slow and too many messages are waiting.
 
         *lookup* may be called twice, so it should coalesce concurrent requests.
 
         Args:
             parking_state: State saved when the message was last parked.
-
-        Raises:
-            Postponed: The lookup is slow and too many messages are already waiting.
         """
         if domain not in self._waiting_by_domain:  # not known to be slow
             coroutine = lookup()
@@ -67,7 +64,7 @@ class SlowLookupLimiter:
                     raise
         waiting_count = self._waiting_by_domain.get(domain, 0)
         if waiting_count >= MAX_WAITING_PER_DOMAIN or self._total_waiting >= self._max_waiting:
-            raise self._postpone(domain, parking_state)
+            return self._postpone(domain, parking_state)
         self._waiting_by_domain[domain] = waiting_count + 1
         self._total_waiting += 1
         try:

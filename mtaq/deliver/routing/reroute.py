@@ -9,7 +9,7 @@ passes it to a host that has already seen it. Mail therefore cannot loop.
 from __future__ import annotations
 
 import random
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from mtaq.deliver.attempt_result import AttemptResult
@@ -19,6 +19,7 @@ from mtaq.deliver.delays.parking import ParkingState, Postponed, parse_parking_h
 from mtaq.deliver.routing.hosts import ClusterHosts
 from mtaq.model.amqp_headers import (
     BLOCKED_HEADER,
+    PARK,
     PARKED_UNTIL_HEADER,
     REROUTE,
     SEEN_HEADER,
@@ -34,6 +35,7 @@ from mtaq.model.queue_message import URGENT_PRIORITY, host_queue, urgent_queue
 MIN_WAIT_S, MAX_WAIT_S = 15.0, 600.0
 
 
+@dataclass(slots=True, kw_only=True)
 class Rerouted(Postponed):
     """No attempt was made, and the message should go to the queue of another host.
 
@@ -43,11 +45,9 @@ class Rerouted(Postponed):
         was_blocked: Whether the site has rejected one of their IPs.
     """
 
-    def __init__(self, source: str, host: int, visited: frozenset[int], *, was_blocked: bool = False) -> None:
-        super().__init__(0.0, "source-ip", source=source)
-        self.host = host
-        self.visited = visited | {host}
-        self.was_blocked = was_blocked
+    host: int
+    visited: frozenset[int]
+    was_blocked: bool
 
     def choose_queue(self, outbox: str, priority: int) -> str:
         """Return the name of the other host's queue for the given message priority."""
@@ -61,11 +61,13 @@ class Rerouted(Postponed):
             seen_at: When delivery first saw the message, which decides its expiry and which cancellations apply.
             is_recorded: Whether the history already has the message.
         """
-        rerouted_headers = REROUTE.keep_headers(headers)
+        kept = PARK.keep_headers(headers)  # added when the copy is published, so not journaled
+        rerouted_headers = {name: value for name, value in REROUTE.keep_headers(headers).items() if name not in kept}
         if parse_parking_headers(headers) is None:
             rerouted_headers |= PARKED_UNTIL_HEADER.write(now) | SEEN_HEADER.write(seen_at)
         return {
             **rerouted_headers,
+            **self.headers,
             **SOURCE_HEADER.write(self.source or ""),
             **VISITED_HEADER.write(",".join(map(str, sorted(self.visited)))),
             **BLOCKED_HEADER.write(self.was_blocked),
@@ -78,6 +80,9 @@ class SourceSearch:
 
     Args:
         retry_s: The longest wait if the site has rejected an IP on another host, since a rejection may soon clear.
+
+    Attributes:
+        must_reroute_now: Whether the first source IP chosen belongs to another host, so that no other may be tried.
     """
 
     def __init__(
@@ -97,23 +102,19 @@ class SourceSearch:
         self._site = site
         self._retry_s = retry_s
         self._rng = rng
+        self.must_reroute_now = False
         self._has_tried_here = False
         self._next_host: tuple[str, int] | None = None
         self._unavailable_ips: list[str] = []
         self._ips_tried_elsewhere: list[str] = []
 
     async def should_try_here(self, source: str) -> bool:
-        """Return whether the source IP belongs to this host or has never belonged to any host.
-
-        Raises:
-            Rerouted: The first source IP chosen for the message belongs to another host.
-        """
+        """Return whether the source IP belongs to this host or has never belonged to any host."""
         if not self._hosts.is_local(source):
             owners = await self._hosts.find_owners(source)
             if candidates := sorted(owners - self._visited_hosts):
                 host = self._rng.choice(candidates)
-                if not self._visited_hosts and not self._has_tried_here:
-                    raise Rerouted(source, host, self._visited_hosts)
+                self.must_reroute_now = not self._visited_hosts and not self._has_tried_here
                 self._next_host = self._next_host or (source, host)
                 return False
             if owners:
@@ -134,17 +135,18 @@ class SourceSearch:
             self._unavailable_ips.append(source)
         return is_owned
 
-    def finish(self, failures: list[AttemptResult], postponements: list[Postponed]) -> None:
-        """Reroute the message if none of this host's IPs worked, or decide how long it should wait.
+    def finish(self, failures: list[AttemptResult], postponements: list[Postponed]) -> Rerouted | None:
+        """Reroute the message if another host has an IP that has not been tried, or decide how long it should wait.
 
         *postponements* is updated in place to account for the other hosts' IPs.
-
-        Raises:
-            Rerouted: Another host has an IP that has not been tried.
         """
         if self._next_host is not None:
-            was_blocked = self._was_blocked or any(map(is_ip_blocked, failures))
-            raise Rerouted(*self._next_host, self._visited_hosts | {self._hosts.number}, was_blocked=was_blocked)
+            source, host = self._next_host
+            visited, was_blocked = self._visited_hosts | {host}, False
+            if not self.must_reroute_now:
+                visited |= {self._hosts.number}
+                was_blocked = self._was_blocked or any(map(is_ip_blocked, failures))
+            return Rerouted(0.0, "source-ip", source=source, host=host, visited=visited, was_blocked=was_blocked)
         if self._was_blocked:
             for postponement in postponements:
                 postponement.wait_s = min(postponement.wait_s, self._retry_s)
@@ -156,6 +158,7 @@ class SourceSearch:
             failures[:] = [replace(failure, final=False) for failure in failures]
         elif self._ips_tried_elsewhere and not postponements and all(failure.state == "bind" for failure in failures):
             postponements.append(self._postpone(self._ips_tried_elsewhere[0]))  # parking clears the visited hosts
+        return None
 
     def _postpone(self, source: str) -> Postponed:
         wait_s = min(max(self._age_s / 4, MIN_WAIT_S), MAX_WAIT_S) * self._rng.uniform(1.0, 1.2)

@@ -14,10 +14,11 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import groupby
 
-from mtaq.config import DeliverOptions, Security
+from mtaq.config import Security
 from mtaq.config.providers import load_smarthost_providers
 from mtaq.config.smarthost import LoginSettings, OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.dns.resolver import Resolver
 from mtaq.model.address import Address
@@ -123,15 +124,11 @@ class Target:
 
 
 class Router:
-    """Resolves domains to routes and routes to addresses.
-
-    Attributes:
-        options: May be replaced at any time.
-    """
+    """Resolves domains to routes and routes to addresses."""
 
     def __init__(
         self,
-        options: DeliverOptions,
+        options: LiveOptions,
         *,
         resolver: Resolver,
         rules: LiveRules,
@@ -143,15 +140,21 @@ class Router:
         self._resolver = resolver
         self._network = network
         self._rng = rng
-        self._default_options, self._default_rule = options, default_route(options)
+        self._default_options, self._default_rule = options.current, default_route(options.current)
         self._smarthost_routes: dict[str, tuple[RouteRule, Route]] = {}
 
     @property
     def default_rule(self) -> RouteRule:
         """The default route, as defined by the ``smarthost`` configuration options."""
-        if self._default_options is not self.options:
-            self._default_options, self._default_rule = self.options, default_route(self.options)
+        if self._default_options is not self.options.current:
+            self._default_options, self._default_rule = self.options.current, default_route(self.options.current)
         return self._default_rule
+
+    def is_smarthost_site(self, site: str) -> bool:
+        """Return whether *site* has a host that any route uses as its smarthost."""
+        routes, hosts = self._rules.tables.get("routes"), site.split(",")
+        rules: list[RouteRule] = [self.default_rule, *(routes.by_name.values() if routes is not None else ())]
+        return any(address.host in hosts for rule in rules for address in rule.addresses)
 
     def select(
         self, message: OutboxMessage, sender: Address | None, domain: str, site: str | None = None
@@ -221,7 +224,7 @@ class Router:
         rule = rule or self.default_rule
         if not rule.direct:
             return self._get_smarthost_route(rule)
-        options, security = self.options, rule.security
+        options, security = self.options.current, rule.security
         if options.smtp_sink_address is not None:
             return _build_sink_route(domain, options.delivery_port, security)
         if domain.startswith("["):
@@ -262,9 +265,11 @@ class Router:
             HostFailure: The route has no allowed address.
             OutOfFiles: No file descriptor is available for the query.
         """
-        if self.options.smtp_sink_address is not None:
-            sink = self.options.smtp_sink_address
-            return await self._resolve(Route(sink, (MxHost(0, sink),), self.options.smtp_sink_port, is_configured=True))
+        if self.options.current.smtp_sink_address is not None:
+            sink = self.options.current.smtp_sink_address
+            return await self._resolve(
+                Route(sink, (MxHost(0, sink),), self.options.current.smtp_sink_port, is_configured=True)
+            )
         if route.socket_path is not None:
             return [Target(route.site, route.socket_path, route.port, is_lmtp=True)]
         return await self._resolve(route)
@@ -293,7 +298,7 @@ class Router:
             raise HostFailure(
                 _make_dns_error_result(550, "5.4.4", f"no IP address found for the MX hosts of {route.site}")
             )
-        if not route.is_configured and not self.options.delivery_allow_private:
+        if not route.is_configured and not self.options.current.delivery_allow_private:
             resolved_hosts = self._filter_allowed_hosts(route, resolved_hosts, all_resolved=timeout_error is None)
         return self._order_targets(route, resolved_hosts)
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
 from mtaq.deliver.combine import can_combine, fingerprint
-from mtaq.deliver.scheduler.ready import Job, ReadyQueue
+from mtaq.deliver.scheduler.ready import Job, JobResult, ReadyQueue
 
 #: A leader lingers until no copy has arrived for this long: the minimum, plus the time to pass one through the queues.
 MIN_GAP_S, MAX_GAP_S = 0.1, 1.0
@@ -67,10 +67,10 @@ class Combiner:
         self._increment_lingering_count()
         return True
 
-    def fail_lingering(self, error: Exception) -> None:
-        """Fail all jobs that are still waiting for identical messages, with the given error."""
+    def fail_lingering(self, failure: JobResult | Exception) -> None:
+        """Fail all jobs that are still waiting for identical messages, with the given result or error."""
         for leader in list(self._lingering):
-            leader.resolve(error)
+            leader.resolve(failure)
             self._release(leader)
 
     def _can_follow(self, queue: ReadyQueue, leader: Job, job: Job, max_recipients: int) -> bool:

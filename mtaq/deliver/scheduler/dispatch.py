@@ -8,7 +8,7 @@ its message limit, or must yield to a starved queue or process.
 
 If a queue has no connection and cannot open one, all its jobs fail together, so a dead host costs one timeout rather
 than one per message. Each connection holds an instance-wide slot; mail that gets no slot in time returns to the outbox
-unchanged. Throttled or overflowing mail raises ``Postponed``, which is not an attempt. An unexpected exception fails
+unchanged. Throttled or overflowing mail is ``Postponed``, which is not an attempt. An unexpected exception fails
 its job, never the dispatcher.
 
 See docs/develop/scheduler.md for limits, connection sharing between processes, combined transactions and backoff.
@@ -24,13 +24,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from mtaq.config import DeliverOptions
-from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.category import reply_signature
 from mtaq.deliver.combine import count_within_limits, merge_transactions
 from mtaq.deliver.connection import OutboundConnection
 from mtaq.deliver.connector import Connector
-from mtaq.deliver.delays.parking import ParkingState
+from mtaq.deliver.delays.parking import ParkingState, Postponed
+from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler.backoff import LAST_CONNECTION_PAUSE_S, ConnectionBackoff, OnBackoff
 from mtaq.deliver.scheduler.cluster_limiter import create_connection_limiter, create_limiter
@@ -45,10 +45,13 @@ from mtaq.deliver.scheduler.ready import (
     SLOW_SITES_PREFETCH_SHARE,
     ConnectionGroup,
     Job,
+    JobResult,
     ReadyQueue,
+    RulesChanged,
 )
 from mtaq.deliver.scheduler.resend import Resend, needs_new_connection, plan_resend
 from mtaq.deliver.scheduler.slots import SlotQueue
+from mtaq.deliver.stored_body import MEMORY_WAIT_S, NoMemoryForBody
 from mtaq.deliver.tls.policy import TlsRequirement
 from mtaq.net.slots import ConnectionSlots
 from mtaq.smtp.client_commands import Transaction
@@ -65,6 +68,8 @@ MAX_STALE_RETRIES: Final = 5
 YIELD_S: Final = 0.75
 #: Minimum wait for a rate limit, to avoid busy polling.
 MIN_HOLD_S: Final = 0.001
+#: Rule changes within this interval trigger a single recheck.
+RECHECK_DEBOUNCE_S: Final = 0.1
 
 CONNECTIONS: Final = gauge("mtaq_delivery_connections", "Outbound SMTP connections, including those being opened.")
 READY: Final = gauge("mtaq_delivery_ready", "Routed messages waiting for a connection or a rate limit.")
@@ -72,10 +77,6 @@ READY: Final = gauge("mtaq_delivery_ready", "Routed messages waiting for a conne
 
 class ShuttingDown(Exception):
     """The job never started: the dispatcher is stopping, or no connection slot became free in time."""
-
-
-class RulesChanged(Exception):
-    """Limits or pauses changed before the job started, so it must be re-evaluated."""
 
 
 @dataclass(slots=True)
@@ -103,15 +104,11 @@ class _Session:
 
 
 class Dispatcher:
-    """Assigns jobs to connections.
-
-    Attributes:
-        options: May be replaced at any time.
-    """
+    """Assigns jobs to connections."""
 
     def __init__(
         self,
-        options: DeliverOptions,
+        options: LiveOptions,
         *,
         connector: Connector,
         slots: ConnectionSlots,
@@ -144,6 +141,7 @@ class Dispatcher:
         self._groups: dict[bytes, ConnectionGroup] = {}
         self._connection_tasks: set[asyncio.Task[None]] = set()
         self._stopping = False
+        self._recheck_timer: asyncio.TimerHandle | None = None
         self._cpu_monitor = CpuMonitor()
         self._sweep_timer = self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
 
@@ -162,8 +160,8 @@ class Dispatcher:
         expires_in_s: float = math.inf,
         is_last_attempt: bool = False,
         urgent: bool = False,
-    ) -> AttemptResult:
-        """Run *transaction* over a connection to *route* and return the result.
+    ) -> JobResult:
+        """Run *transaction* over a connection to *route*; return the result, or why no attempt was made.
 
         The transaction has one recipient. It may be combined with identical ones.
 
@@ -178,8 +176,6 @@ class Dispatcher:
             urgent: Whether the message goes ahead of normal-priority mail.
 
         Raises:
-            Postponed: No attempt was made; the message must be parked.
-            RulesChanged: No attempt was made; the limits may have changed.
             ShuttingDown: No attempt was made.
         """
         if self._stopping:
@@ -198,7 +194,7 @@ class Dispatcher:
         )
         if parked is not None and parked.park_count and queue.parked_count:
             queue.parked_count -= 1
-        max_recipients = queue.max_recipients(self.options)
+        max_recipients = queue.max_recipients(self.options.current)
         if max_recipients == 1 or not self._combiner.collect(queue, job, max_recipients):
             self._admit(queue, job)
         try:
@@ -208,7 +204,7 @@ class Dispatcher:
 
     def _admit(self, queue: ReadyQueue, job: Job) -> None:
         """Add a job to its ready queue, or postpone it if the queue cannot accept it now."""
-        postponement = None if job.future.done() else queue.check_admission(job, self.options, self._rng)
+        postponement = None if job.future.done() else queue.check_admission(job, self.options.current, self._rng)
         if postponement is not None:
             job.resolve(postponement)
         if job.future.done():
@@ -238,7 +234,7 @@ class Dispatcher:
         return queue
 
     def _get_connection_limit(self, group: ConnectionGroup) -> tuple[bytes, float]:
-        return group.counter, group.configured_connections(self.options)
+        return group.counter, group.configured_connections(self.options.current)
 
     # Connection lifecycle.
 
@@ -259,8 +255,11 @@ class Dispatcher:
             try:
                 try_acquire = partial(self._try_acquire_connection, queue)
                 connection = await self._connector.open(queue.route, queue.source, queue.tls, try_acquire)
-            except Exception as error:  # unexpected errors too: the waiting jobs receive and log them
-                self._handle_open_failure(queue, error.result if isinstance(error, HostFailure) else error)
+            except Exception as error:  # the waiting jobs receive and log it
+                self._handle_open_failure(queue, error)
+                return
+            if isinstance(connection, AttemptResult):
+                self._handle_open_failure(queue, connection)
                 return
             resources.connection = connection
             pool.add(connection, self._loop.time())
@@ -272,14 +271,17 @@ class Dispatcher:
     async def _run_jobs(self, queue: ReadyQueue, session: _Session) -> None:
         """Run jobs on an open connection until it is used up, idle for too long, or needed elsewhere."""
         group, connection, now = queue.group, session.connection, self._loop.time
-        opened_at, max_messages = queue.pool.connections[connection], queue.messages_per_connection(self.options)
+        opened_at, max_messages = (
+            queue.pool.connections[connection],
+            queue.messages_per_connection(self.options.current),
+        )
         while connection.is_usable and connection.message_count < max_messages and not session.is_retired:
-            if self._stopping or queue.should_yield(now(), self.options):
+            if self._stopping or queue.should_yield(now(), self.options.current):
                 return
             if connection in group.yielding or queue.exceeds_backoff_limit():
                 group.yielding.add(connection)
                 return
-            if group.limiter.should_yield(group, opened_at, now(), self.options):
+            if group.limiter.should_yield(group, opened_at, now(), self.options.current):
                 group.yielding.add(connection)
                 group.full_until = self._schedule_dispatch(group, YIELD_S)
                 return
@@ -291,7 +293,7 @@ class Dispatcher:
                 continue
             if session.is_retired or self._slots.waiting or not queue.is_current:
                 return
-            if not await queue.pool.wait_for_job(connection, self.options.delivery_idle):
+            if not await queue.pool.wait_for_job(connection, self.options.current.delivery_idle):
                 return
 
     def _take_batch_members(self, queue: ReadyQueue, session: _Session, leader: Job) -> list[Job]:
@@ -324,7 +326,7 @@ class Dispatcher:
         except Exception as error:  # fail only these jobs; their callers log the error
             session.connection.abort()
             for job in jobs:
-                job.resolve(error)
+                job.resolve(Postponed(MEMORY_WAIT_S, "storage") if isinstance(error, NoMemoryForBody) else error)
             return
         except BaseException:
             for job in jobs:
@@ -411,7 +413,7 @@ class Dispatcher:
 
     def _throttle(self, queue: ReadyQueue, job: Job, wait_s: float) -> None:
         """Pause the queue until the rate limit admits *job*, or postpone the job if the wait is long."""
-        postponement = queue.postpone_long_wait(job, wait_s, self.options, self._rng)
+        postponement = queue.postpone_long_wait(job, wait_s, self.options.current, self._rng)
         if postponement is None:
             queue.throttled_until = self._schedule_dispatch(queue.group, wait_s)
         else:
@@ -420,16 +422,16 @@ class Dispatcher:
     def _claim_connection(self, queue: ReadyQueue, slot: int) -> bool:
         """Claim a share of the cross-process connection cap; return false if none is needed or allowed."""
         self._backoff.refresh(queue)
-        group, max_connections = queue.group, queue.group.max_connections(self.options)
+        group, max_connections = queue.group, queue.group.max_connections(self.options.current)
         while queue.jobs and queue.jobs.first.future.done():
             queue.jobs.pop_first()
         if not queue.jobs:
             return False
-        wait_s = group.limiter.try_claim(group, slot, self.options) if max_connections < math.inf else 0.0
+        wait_s = group.limiter.try_claim(group, slot, self.options.current) if max_connections < math.inf else 0.0
         if wait_s == math.inf:
             self._postpone_for_lack_of_permit(queue)
         if wait_s > 0:
-            group.limiter.request_fair_share(group, self.options)
+            group.limiter.request_fair_share(group, self.options.current)
             group.full_until = self._schedule_dispatch(group, CLAIM_RETRY_S)
             return False
         wait_s = queue.limiter.try_acquire_connection()
@@ -502,7 +504,7 @@ class Dispatcher:
         while (
             queue.jobs
             and not self._stopping
-            and queue.may_open_connection(self._loop.time(), self.options, congested=self._is_congested())
+            and queue.may_open_connection(self._loop.time(), self.options.current, congested=self._is_congested())
         ):
             queue.pool.opening += 1
             queue.group.connections += 1
@@ -529,8 +531,14 @@ class Dispatcher:
 
     # Finishing jobs that never got a connection.
 
+    def schedule_recheck(self) -> None:
+        """Call ``recheck_waiting`` soon, once for all changes until then."""
+        if self._recheck_timer is None:
+            self._recheck_timer = self._loop.call_later(RECHECK_DEBOUNCE_S, self.recheck_waiting)
+
     def recheck_waiting(self) -> None:
         """Re-evaluate all waiting jobs after a change to limits or pauses."""
+        self._recheck_timer = None
         self._combiner.fail_lingering(RulesChanged())
         for queue in self.queues():
             queue.is_current = False
@@ -544,6 +552,8 @@ class Dispatcher:
         """Release waiting jobs, give running transactions *grace_s* seconds to finish, then cancel them."""
         self._stopping = True
         self._sweep_timer.cancel()
+        if self._recheck_timer is not None:
+            self._recheck_timer.cancel()
         self._slots.stop()
         self._combiner.fail_lingering(ShuttingDown())
         for queue in self.queues():
@@ -555,7 +565,7 @@ class Dispatcher:
             connection_task.cancel()
         await asyncio.gather(*self._connection_tasks, return_exceptions=True)
 
-    def _fail_waiting(self, queue: ReadyQueue, failure: AttemptResult | Exception) -> None:
+    def _fail_waiting(self, queue: ReadyQueue, failure: JobResult | Exception) -> None:
         while queue.jobs:
             queue.jobs.pop_first().resolve(failure)
 
@@ -582,7 +592,9 @@ class Dispatcher:
         for group in list(self._groups.values()):
             # A time slice is of no use without jobs.
             has_jobs = any(bool(group_queue.jobs) for group_queue in group.queues.values())
-            if group.limiter.should_yield(group, now - TIME_SLICE_S if has_jobs else -math.inf, now, self.options):
+            if group.limiter.should_yield(
+                group, now - TIME_SLICE_S if has_jobs else -math.inf, now, self.options.current
+            ):
                 _close_one_idle(group.queues.values())
             for queue in group.queues.values():
                 self._backoff.refresh(queue)

@@ -59,6 +59,13 @@ NO_SHARE_DELAY_S: Final = 4.0
 QueueKey = tuple[str | None, TlsRequirement, Route, EffectiveLimits, DailyCap | None]
 
 
+class RulesChanged:
+    """The rules changed before the job started, so they must be applied to the message again."""
+
+
+JobResult = AttemptResult | Postponed | RulesChanged
+
+
 @dataclass(eq=False, slots=True)
 class Job:
     """A message waiting for a connection, and the identical ones that will share its transaction.
@@ -84,7 +91,7 @@ class Job:
     expires_in_s: float
     parked: ParkingState | None
     early_s: float
-    future: asyncio.Future[AttemptResult]
+    future: asyncio.Future[JobResult]
     queued_at: float
     stale_count: int = 0
     urgent: bool = False
@@ -108,16 +115,16 @@ class Job:
         """The size of the message content."""
         return self.transaction.size_bytes
 
-    def resolve(self, outcome: AttemptResult | Exception) -> None:
+    def resolve(self, outcome: JobResult | Exception) -> None:
         """Resolve the futures of the job and its followers, unless they are already done or cancelled."""
         for follower in self.followers:
             follower.resolve(outcome)
         if self.future.done():
             return
-        if isinstance(outcome, AttemptResult):
-            self.future.set_result(outcome)
-        else:
+        if isinstance(outcome, Exception):
             self.future.set_exception(outcome)
+        else:
+            self.future.set_result(outcome)
 
     def has_reservation(self, reservation_key: bytes) -> bool:
         """Return whether the message reserved a send time in the given rate limit schedule when it was parked."""
@@ -409,7 +416,7 @@ class ReadyQueue:
         self.completed_count = self.overflow_count = 0
 
     def check_admission(self, job: Job, options: DeliverOptions, rng: random.Random) -> Postponed | None:
-        """Return ``None`` if the job can be queued now, or a ``Postponed`` exception if it must be parked."""
+        """Return ``None`` if the job can be queued now, or its postponement if it must be parked."""
         limits, queued_recipients = self.limiter.limits, self.jobs.recipient_count
         if self.is_rate_limited and self.limiter.is_daily_cap_reached:
             return self.postpone(0.0, "warm-up")
@@ -439,7 +446,7 @@ class ReadyQueue:
     def postpone_long_wait(
         self, job: Job, wait_s: float, options: DeliverOptions, rng: random.Random
     ) -> Postponed | None:
-        """Return a ``Postponed`` exception if the job would wait too long to keep in memory, otherwise ``None``."""
+        """Return a postponement if the job would wait too long to keep in memory, otherwise ``None``."""
         if wait_s <= MAX_HOLD_S:
             return None
         if not self.limiter.reservation_key:  # only a warm-up's share is missing
@@ -494,5 +501,5 @@ class ReadyQueue:
         )
 
     def postpone(self, wait_s: float, reason: ParkingReason, *, reservation_key: bytes = b"") -> Postponed:
-        """Build the ``Postponed`` exception that parks a message, filling in this queue's site and source IP."""
+        """Build the postponement that parks a message, filling in this queue's site and source IP."""
         return Postponed(wait_s, reason, reservation_key=reservation_key, site=self.route.site, source=self.source)

@@ -27,7 +27,7 @@ def site_rows(
     Args:
         offline_addresses: Tuples of source IP, skipped address or site, and remaining seconds.
     """
-    rows = [_build_site_row(queue, rules, dispatcher.options) for queue in dispatcher.queues()]
+    rows = [_build_site_row(queue, rules, dispatcher.options.current) for queue in dispatcher.queues()]
     rows += [
         {"offline": ip, "source": source, "seconds": round(remaining_s)}
         for source, ip, remaining_s in offline_addresses

@@ -137,6 +137,7 @@ class TlsManager:
     def reload(self, settings: Settings) -> None:
         """Apply the reloadable settings."""
         self._settings = settings
+        self.policies.policies = settings.deliver.delivery_tls_policies
         if self._reporter is not None:
             self._reporter.destination = self._build_destination(self._reporter.destination.queue)
 

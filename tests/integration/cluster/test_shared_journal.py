@@ -384,7 +384,7 @@ async def test_message_without_id_is_logged_as_possible_duplicate_if_its_redeliv
 
 async def test_redelivery_keeps_its_idempotency_key_while_waiting_for_host_that_is_sending_it(cluster):
     owner, other = await cluster.add("a"), await cluster.add("b")
-    other.harness.service._resources.sleep = lambda seconds: asyncio.sleep(0)
+    other.harness.service._sleep = lambda seconds: asyncio.sleep(0)
     headers = {**FLAGGED, OWNER_HEADER.name: "key:00:11"}
     cluster.mx.gate.clear()
     owner.consume("bob", headers=headers)

@@ -102,7 +102,7 @@ async def test_connection_limit_drops_after_overload_reply_and_recovers_graduall
         await send_concurrently(harness, mx, count=6, connections=6)
         assert [stored.delay_s <= 5 for stored in harness.queues.stored["outbox"]] == [True] * rejecting
         assert harness.lines.of("delivery.backoff")[-1]["connections"] == limit
-        assert [row["backoff"] for row in harness.service.show("sites")] == [limit]
+        assert [row["backoff"] for row in harness.pipeline.show("sites")] == [limit]
 
         await asyncio.gather(*(harness.deliver(outbox_json()) for _ in range(20)))
         await until(lambda: mx.open == limit)
@@ -111,7 +111,7 @@ async def test_connection_limit_drops_after_overload_reply_and_recovers_graduall
         assert len(mx.dialogs) == opened
 
         harness.meters.now = lambda: 1000.0 + RECOVERY_INTERVAL_S
-        await until(lambda: harness.service.show("sites")[0]["backoff"] == limit + 1)
+        await until(lambda: harness.pipeline.show("sites")[0]["backoff"] == limit + 1)
         await asyncio.gather(*(harness.deliver(outbox_json()) for _ in range(20)))
         assert len(mx.dialogs) == opened + 1
 

@@ -408,7 +408,7 @@ async def test_source_ip_blocked_by_a_site_backs_off_while_other_ips_deliver():
         assert [mail.client_ip for mail in mx.mail] == ["127.0.0.9"]
         [line] = harness.lines.of("delivery.unwelcome")
         assert (line["egress_source"], line["reply_code"]) == ("127.0.0.8", 554)
-        [site_row] = [row for row in harness.service.show("sites") if "offline" in row]
+        [site_row] = [row for row in harness.pipeline.show("sites") if "offline" in row]
         assert (site_row["offline"], site_row["source"]) == ("mx.example.com", "127.0.0.8")
         harness.clock.forward(600)
         await harness.deliver(message)
@@ -809,6 +809,6 @@ async def test_shutdown_requeues_delivery_that_outlasts_grace_period():
 async def test_reloaded_delivery_options_apply_to_next_message():
     async with relay(smtp_default_ips=("127.0.0.8",)) as (harness, mx):
         await harness.deliver(outbox_json())
-        harness.service.reload(replace(harness.options, smtp_default_ips=("127.0.0.9",)))
+        harness.pipeline.reload(replace(harness.options, smtp_default_ips=("127.0.0.9",)))
         await harness.deliver(outbox_json())
         assert [mail.client_ip for mail in mx.mail] == ["127.0.0.8", "127.0.0.9"]

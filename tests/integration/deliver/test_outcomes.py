@@ -247,7 +247,7 @@ async def test_redelivered_message_without_ids_is_not_blocked_by_its_own_idempot
 async def test_throttled_message_keeps_its_idempotency_key_while_delayed(tmp_path: Path, message_id: str):
     """Its AMQP ``message_id`` may have changed by the time it returns from the delay queue."""
     async with relay_with_idempotency_keys(tmp_path, smtp_sink_address="127.0.0.1", smtp_sink_port=1) as (harness, mx):
-        harness.service.reload(options(smtp_sink_address="127.0.0.1", smtp_sink_port=mx.port))
+        harness.pipeline.reload(options(smtp_sink_address="127.0.0.1", smtp_sink_port=mx.port))
         limits = Limits(messages_per_minute=1.0)
         entry = Throttle(created_at=START, scope=Scope(domain="example.com"), limits=limits)
         set_rules(harness.control, "throttles", entry)
@@ -319,7 +319,7 @@ async def test_loose_address_validation_accepts_double_dots_but_not_line_breaks(
         await harness.deliver({**outbox_json(), **message})
         result = harness.result("failure")
         assert (result["state"], result["result"], result["status"]) == ("process", "invalid", status)
-        harness.service.reload(options(delivery_port=mx.port, **{option: "loose"}))
+        harness.pipeline.reload(options(delivery_port=mx.port, **{option: "loose"}))
         await harness.deliver({**outbox_json(), **message})
         assert len(mx.mail) == 1
         [(name, value)] = message.items()

@@ -601,7 +601,7 @@ async def test_dead_letter_log_event_includes_message_id_and_recipient():
 
 @pytest.mark.plain
 async def test_exception_in_outbox_decoder_dead_letters_message_and_logs_bug(monkeypatch):
-    monkeypatch.setattr("mtaq.deliver.service.read_delivery", lambda *_: 1 / 0)
+    monkeypatch.setattr("mtaq.deliver.preparation.read_delivery", lambda *_: 1 / 0)
     async with relay() as (harness, _):
         assert await harness.deliver(outbox_json()) == "ack"
         assert "ZeroDivisionError" in harness.queues.stored["dead"][0].queue_message.headers["reason"]

@@ -15,7 +15,7 @@ import trustme
 from mtaq.config import load
 from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.routing.oauth2 import RETRY_S, TokenError, TokenSource
-from mtaq.deliver.service import RECHECK_DEBOUNCE_S
+from mtaq.deliver.scheduler.dispatch import RECHECK_DEBOUNCE_S
 from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.diagnostics.finding import ERROR, WARNING
 from mtaq.diagnostics.routes import check_routes
@@ -172,7 +172,7 @@ async def test_rejected_smarthost_password_pauses_route_until_next_login_attempt
         set_rules(harness.control, "pauses")
         await harness.deliver(outbox_json())
         assert provider.logins == 3
-        harness.service.reload(replace(harness.options, smarthost_password="right-password"))
+        harness.pipeline.reload(replace(harness.options, smarthost_password="right-password"))
         await harness.deliver(outbox_json())
         assert (len(provider.mail), count(harness, "failure")) == (1, 0)
 

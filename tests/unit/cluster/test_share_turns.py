@@ -14,6 +14,7 @@ from mtaq.cluster.shares import agent
 from mtaq.cluster.shares.local import LocalShares
 from mtaq.cluster.shares.store import Snapshot
 from mtaq.deliver.delays.parking import ParkingState, Postponed
+from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.scheduler import dispatch
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.tls.policy import TlsRequirement
@@ -115,7 +116,12 @@ def start_instance(directory, store, opener, exits, log, settings):
     )
     share_agent.store = store
     dispatcher = dispatch.Dispatcher(
-        settings, connector=opener, slots=slots, counters=counters, rng=random.Random(1), on_full=lambda: None
+        LiveOptions(settings),
+        connector=opener,
+        slots=slots,
+        counters=counters,
+        rng=random.Random(1),
+        on_full=lambda: None,
     )
     exits.callback(slots.close)
     exits.callback(counters.close)
@@ -136,21 +142,20 @@ async def send_backlog(directory, limits, count, names, settings):
         async def send():
             parked = None
             while True:
-                try:
-                    return await next(dispatchers).deliver(
-                        TRANSACTION, site(), source=None, tls=tls, deadline=loop.time() + 600, limits=limits,
-                        parked=parked,
-                    )  # fmt: skip
-                except Postponed as postponed:
-                    park_count = (parked.park_count if parked else 0) + 1 if postponed.reason == "full" else 0
-                    parked = ParkingState(
-                        until=START,
-                        source=None,
-                        reservation_key=postponed.reservation_key,
-                        park_count=park_count,
-                        seen_at=START,
-                    )
-                    await asyncio.sleep(max(1, round(postponed.wait_s)))
+                result = await next(dispatchers).deliver(
+                    TRANSACTION, site(), source=None, tls=tls, deadline=loop.time() + 600, limits=limits, parked=parked
+                )
+                if not isinstance(result, Postponed):
+                    return result
+                park_count = (parked.park_count if parked else 0) + 1 if result.reason == "full" else 0
+                parked = ParkingState(
+                    until=START,
+                    source=None,
+                    reservation_key=result.reservation_key,
+                    park_count=park_count,
+                    seen_at=START,
+                )
+                await asyncio.sleep(max(1, round(result.wait_s)))
 
         await asyncio.gather(*(send() for _ in range(count)))
     assert log.records == []

@@ -17,6 +17,7 @@ from mtaq.cluster.shares.limit import PARTITIONS, connection_limit
 from mtaq.cluster.shares.local import LocalShares
 from mtaq.console.stats.limits import get_limit_usage
 from mtaq.deliver.delays.parking import ParkingState, Postponed
+from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.scheduler import dispatch, ready
 from mtaq.deliver.scheduler.cluster_limiter import create_limiter
 from mtaq.deliver.scheduler.counters import DeliveryCounters
@@ -432,7 +433,7 @@ def make_harness(instance, opener):
     harness = DispatcherHarness()
     harness.dispatcher._sweep_timer.cancel()
     harness.dispatcher = Dispatcher(
-        options(delivery_connections_per_site=1),
+        LiveOptions(options(delivery_connections_per_site=1)),
         connector=opener,
         slots=instance.slots,
         counters=instance.counters,

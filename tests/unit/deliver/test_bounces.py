@@ -12,12 +12,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.deliver.attempt_result import AttemptResult, PeerInfo, result_from_reply
-from mtaq.deliver.bounces import DsnPlanner, build_dsn
+from mtaq.deliver.bounces import DsnMessage, build_dsn, plan_dsn
+from mtaq.deliver.claimed import ClaimedMessage
 from mtaq.deliver.classify import build_outcome
 from mtaq.deliver.delays.schedule import Schedule
+from mtaq.deliver.journal_codec import decode_outcome, encode_entry
+from mtaq.model.copies import identify_body
 from mtaq.model.errors import BadMessage
+from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import decode_outbox
-from mtaq.model.outcome import Outcome
+from mtaq.model.outcome import AttemptOutcome
 from mtaq.model.reply import Reply
 from mtaq.reports import parse_report
 from tests.support.delivery import NAMES, START, options, outbox_json
@@ -25,19 +29,23 @@ from tests.support.delivery import NAMES, START, options, outbox_json
 pytestmark = pytest.mark.compiled
 
 SCHEDULE = Schedule("attempt", START, START + timedelta(minutes=1))
-KEY = b"k" * 32
 
 
-def outcome_of(message: dict[str, Any], attempt_result: AttemptResult, **changes: Any) -> Outcome:
+def outcome_of(message: dict[str, Any], attempt_result: AttemptResult, **changes: Any) -> AttemptOutcome:
     """Return the outcome of the last attempt, as read back from the journal."""
     decoded, selected = decode_outbox(orjson.dumps(message)), options(**changes)
     outcome = build_outcome(
         attempt_result, decoded, SCHEDULE, duration_ms=5, now=START, options=selected, rng=random.Random(1)
     )
-    bounce = DsnPlanner(selected, NAMES).plan(outcome, attempt_result, decoded, SCHEDULE, KEY, START)
-    assert bounce is not None
-    read: Outcome = orjson.loads(orjson.dumps({**outcome, "notice": bounce}))
-    return read
+    identity = identify_body("order-1", b"{}")
+    claimed = ClaimedMessage(None, identity, identity.key, decoded, 0)
+    outcome.dsn = plan_dsn(outcome, attempt_result, claimed, SCHEDULE, options=selected, names=NAMES, now=START)
+    assert outcome.dsn is not None
+    return decode_outcome(orjson.loads(orjson.dumps(encode_entry(claimed, outcome))))
+
+
+def dsn_of(message: OutboxMessage, outcome: AttemptOutcome) -> DsnMessage:
+    return build_dsn(message, outcome.dsn, outcome.result)
 
 
 def refusal(text: str = "no such user", code: int = 550, status: str | None = "5.1.1") -> AttemptResult:
@@ -79,7 +87,7 @@ def test_bounce_can_be_built_for_arbitrary_message(
         return
     expired = AttemptResult(state="process", result="timeout", code=554, status="5.4.7", description=text, final=True)
     for attempt_result in (refusal(text), expired):
-        dsn_message = build_dsn(decoded, outcome_of(message, attempt_result))
+        dsn_message = dsn_of(decoded, outcome_of(message, attempt_result))
         content = orjson.loads(dsn_message.body)
         report = parse_report(content.get("mime", "").encode(), envelope="")
         assert "mime-base64" in content or (report is not None and report.to_json()["type"] == "dsn")
@@ -89,13 +97,13 @@ def test_same_journal_entry_yields_identical_bounce() -> None:
     message = message_with_dsn_queue(dsn={"envid": "q-1"})
     entry = outcome_of(message, refusal(), dsn_from="a@example.com")
     decoded = decode_outbox(orjson.dumps(message))
-    assert build_dsn(decoded, entry) == build_dsn(decoded, entry)
-    assert entry["notice"]["message-id"] == orjson.loads(build_dsn(decoded, entry).body)["message-id"]
+    assert dsn_of(decoded, entry) == dsn_of(decoded, entry)
+    assert entry.dsn["message-id"] == orjson.loads(dsn_of(decoded, entry).body)["message-id"]
 
 
 def test_large_message_is_returned_as_headers_only() -> None:
     message = message_with_dsn_queue(mime="Subject: big\r\n\r\n" + "x\r\n" * 2**20, dsn={"ret": "FULL"})
-    dsn_message = build_dsn(decode_outbox(orjson.dumps(message)), outcome_of(message, refusal()))
+    dsn_message = dsn_of(decode_outbox(orjson.dumps(message)), outcome_of(message, refusal()))
     assert len(dsn_message.body) < 10_000
 
 
@@ -111,13 +119,13 @@ def test_large_message_is_returned_as_headers_only() -> None:
 )
 def test_bounce_status_is_always_permanent(attempt_result: AttemptResult, status: str) -> None:
     """A transient failure that is given up becomes "delivery time expired" (RFC 3463 §3.5)."""
-    assert outcome_of(message_with_dsn_queue(), attempt_result)["notice"]["status"] == status
+    assert outcome_of(message_with_dsn_queue(), attempt_result).dsn["status"] == status
 
 
 def test_bounce_omits_the_reason_for_a_suppression() -> None:
     result = AttemptResult(state="suppression", result="error", code=550, description="owes us money", final=True)
     message = message_with_dsn_queue()
-    assert b"money" not in build_dsn(decode_outbox(orjson.dumps(message)), outcome_of(message, result)).body
+    assert b"money" not in dsn_of(decode_outbox(orjson.dumps(message)), outcome_of(message, result)).body
 
 
 def test_long_diagnostic_is_truncated_in_journal_entry() -> None:
@@ -127,13 +135,13 @@ def test_long_diagnostic_is_truncated_in_journal_entry() -> None:
         (message_with_dsn_queue(), refusal("y" * 100_000)),
         (message_with_dsn_queue(results=before), expired),
     ]:
-        assert len(orjson.dumps(outcome_of(message, attempt_result)["notice"])) < 4000
+        assert len(orjson.dumps(outcome_of(message, attempt_result).dsn)) < 4000
 
 
 def test_requiretls_bounce_returns_headers_only_and_requires_tls():
     """See RFC 8689 §5."""
     message = message_with_dsn_queue(requiretls=True, dsn={"ret": "FULL"}, mime="Subject: hi\r\n\r\nsecret\r\n")
-    dsn_message = orjson.loads(build_dsn(decode_outbox(orjson.dumps(message)), outcome_of(message, refusal())).body)
+    dsn_message = orjson.loads(dsn_of(decode_outbox(orjson.dumps(message)), outcome_of(message, refusal())).body)
     assert dsn_message["requiretls"] is True
     assert "Subject: hi" in dsn_message["mime"]
     assert "secret" not in dsn_message["mime"]

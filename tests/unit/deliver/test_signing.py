@@ -12,10 +12,12 @@ from typing import Any
 
 import pytest
 
+from mtaq.config import DeliverOptions
 from mtaq.deliver import signing_keys
 from mtaq.deliver.attempt_result import HostFailure
 from mtaq.deliver.category import failure_category
 from mtaq.deliver.intake import build_transaction, parse_envelope
+from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.signing_keys import SigningKeyCache
 from mtaq.mailauth.arc import check_arc
@@ -69,6 +71,7 @@ class Harness:
         self.lines, self.asked, self.threads = Lines(), list[DnsQuery](), list[threading.Thread]()
         self._zones = zones
         self.signing = SigningPlanner(
+            LiveOptions(DeliverOptions()),
             rule_set(*keys),
             names,
             new_dns_lookup=self._inquire if resolves else None,

@@ -46,7 +46,7 @@ def result_of(attempt_result: AttemptResult, *, attempts: int = 0) -> dict[str, 
     outcome = build_outcome(
         attempt_result, message, schedule, duration_ms=183, now=NOON, options=DeliverOptions(), rng=random.Random(1)
     )
-    return outcome["result"]
+    return dict(outcome.result)
 
 
 # Without ``authentication``: the tables do not mention it.

@@ -10,6 +10,7 @@ import pytest
 
 from mtaq.deliver.delays.parking import build_parking_headers
 from mtaq.deliver.delays.release import ReleasePolicy
+from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.limiter import PathLimiter
 from mtaq.model.outbox import decode_outbox
@@ -49,7 +50,11 @@ class Harness:
         events = EventLog(Lines(), node="test", clock=self.clock)
         delivery_rules = DeliveryRules(self.control, events=events, rng=random.Random(1), on_flood=lambda: None)
         self.freed = ReleasePolicy(
-            options(), rules=self.control, delivery_rules=delivery_rules, counters=self.meters, clock=self.clock
+            LiveOptions(options()),
+            rules=self.control,
+            delivery_rules=delivery_rules,
+            counters=self.meters,
+            clock=self.clock,
         )
 
     def set(self, kind: str, *entries: Any) -> bool:

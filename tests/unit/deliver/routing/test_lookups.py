@@ -43,7 +43,7 @@ async def outcomes(
     """Start a lookup for each domain, and return the tasks and the count of postponed ones per domain."""
     tasks = [asyncio.create_task(look_ups.run(domain, servers.slow), name=domain) for domain in domains]
     await until(lambda: sum(task.done() for task in tasks) + look_ups._total_waiting == len(tasks))
-    return tasks, Counter(task.get_name() for task in tasks if task.done() and isinstance(task.exception(), Postponed))
+    return tasks, Counter(task.get_name() for task in tasks if task.done() and isinstance(task.result(), Postponed))
 
 
 async def test_excess_messages_for_domain_with_slow_dns_are_postponed() -> None:

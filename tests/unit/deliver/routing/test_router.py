@@ -7,6 +7,7 @@ import random
 import pytest
 
 from mtaq.deliver.attempt_result import HostFailure
+from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.routing.router import MAX_HOSTS, MAX_TARGETS, Router
 from mtaq.model.dns import MxHost
 from mtaq.model.errors import NoSuchDomain, ResolverTimeout
@@ -22,7 +23,7 @@ def router(resolver: FakeResolver, seed: int = 1, *, control=None, **changes) ->
     # Documentation addresses stand in for public ones.
     network = network_context(is_own=lambda ip: ip == OWN, is_private=lambda ip: ip.startswith(("10.", "127.", "fd")))
     return Router(
-        options(**{"delivery_allow_private": False, **changes}),
+        LiveOptions(options(**{"delivery_allow_private": False, **changes})),
         resolver=resolver,
         rules=control or live_rules(lambda: START),
         network=network,

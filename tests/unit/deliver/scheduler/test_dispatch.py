@@ -9,12 +9,14 @@ from itertools import pairwise
 
 import pytest
 
-from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.delays.parking import ParkingState, Postponed
+from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler import connection_limiter, dispatch, pool, ready
 from mtaq.deliver.scheduler import slots as slot_queue
-from mtaq.deliver.scheduler.dispatch import Dispatcher, RulesChanged, ShuttingDown
+from mtaq.deliver.scheduler.dispatch import Dispatcher, ShuttingDown
+from mtaq.deliver.scheduler.ready import JobResult, RulesChanged
 from mtaq.deliver.tls.policy import TlsRequirement
 from mtaq.model.address import Address
 from mtaq.model.dns import MxHost
@@ -80,17 +82,19 @@ class FakeOpener:
         self.asked: list[str | None] = []
         self.opened: list[FakeConnection] = []
         self.open_now = self.peak_connections = 0
-        self.failures: list[Exception | None] = []
+        self.failures: list[AttemptResult | Exception | None] = []
         self.endings: Callable[[FakeConnection], AttemptResult | Exception] = lambda connection: ACCEPTED
 
     async def open(
         self, route: Route, source: str | None, tls: TlsRequirement, take_turn: Callable[[], float]
-    ) -> FakeConnection:
+    ) -> FakeConnection | AttemptResult:
         self.asked.append(source)
         await self.open_gate.wait()
         failure = self.failures.pop(0) if self.failures else None
-        if failure is not None:
+        if isinstance(failure, Exception):
             raise failure
+        if failure is not None:
+            return failure
         connection = FakeConnection(self, self.endings)
         self.opened.append(connection)
         self.open_now += 1
@@ -112,7 +116,7 @@ class DispatcherHarness:
         self.slots = FakeSlots(slots)
         self.full_signals: list[None] = []
         self.dispatcher = Dispatcher(
-            options(**changes),
+            LiveOptions(options(**changes)),
             connector=self.opener,
             slots=self.slots,
             counters=self.meters,
@@ -130,7 +134,7 @@ class DispatcherHarness:
         source: str | None = None,
         life_s: float = 60.0,
         **terms,
-    ) -> asyncio.Task[AttemptResult]:
+    ) -> asyncio.Task[JobResult]:
         transaction = Transaction(reverse_path=None, forward_paths=(Address(name, "example.com"),), content=b"")
         return asyncio.ensure_future(
             self.dispatcher.deliver(
@@ -189,7 +193,7 @@ async def test_only_one_connection_is_attempted_until_site_answers(make_harness)
     jobs = [b.put() for _ in range(100)]
     await b.settle()
     assert len(b.opener.asked) == 1
-    b.opener.failures = [HostFailure(DEAD)]
+    b.opener.failures = [DEAD]
     b.opener.open_gate.set()
     assert set(await asyncio.gather(*jobs)) == {DEAD}
     assert len(b.opener.asked) == 1
@@ -279,7 +283,7 @@ async def test_jobs_on_one_connection_are_delivered_in_order(make_harness):
 async def test_rejected_extra_connection_is_not_retried_immediately(make_harness):
     b = make_harness()
     b.opener.gate.clear()
-    b.opener.failures = [None, *[HostFailure(DEAD)] * 50]
+    b.opener.failures = [None, *[DEAD] * 50]
     jobs = [b.put() for _ in range(20)]
     await b.settle()
     b.opener.gate.set()
@@ -320,7 +324,7 @@ SHARED = EffectiveLimits(connections=Limit(2, b"one for all sites"))
 async def test_different_routes_use_separate_connections_despite_shared_limits(make_harness, one, other):
     b = make_harness()
     assert await b.put(route=one, limits=SHARED) is ACCEPTED
-    b.opener.failures = [HostFailure(DEAD)]
+    b.opener.failures = [DEAD]
     assert await b.put(route=other, limits=SHARED) is DEAD
     assert await b.put(route=one, limits=SHARED) is ACCEPTED
     assert len(b.opener.opened) == 1
@@ -454,7 +458,7 @@ async def test_idle_connection_is_closed_to_free_slot_for_another_site(make_harn
 
 async def test_connection_slot_is_released_however_outbound_connection_ends(make_harness, fast_slot_polling):
     b = make_harness(slots=1)
-    b.opener.failures = [HostFailure(DEAD), ZeroDivisionError("open")]
+    b.opener.failures = [DEAD, ZeroDivisionError("open")]
     assert await b.put() is DEAD
     await b.settle()
     assert b.slots.held == set()
@@ -544,17 +548,11 @@ async def clock(monkeypatch):
     return Time(monkeypatch)
 
 
-async def outcome(job: asyncio.Task[AttemptResult]) -> AttemptResult | Exception:
-    (result,) = await asyncio.gather(job, return_exceptions=True)
-    assert isinstance(result, AttemptResult | Exception)
-    return result
-
-
 async def test_rate_limit_keeps_a_few_messages_in_memory_and_postpones_the_rest(make_harness, clock):
     b = make_harness()
     jobs = [b.put(f"user{n}", limits=limited(messages_per_minute=60)) for n in range(10)]
     await b.settle()
-    away = [outcome.exception() for outcome in jobs if outcome.done() and outcome.exception() is not None]
+    away = [job.result() for job in jobs if job.done() and job.result() is not ACCEPTED]
     assert [type(postponed) for postponed in away] == [Postponed] * 8
     waits = [postponed.wait_s for postponed in away]
     # Each wait is measured from its own start, which a slow machine may delay.
@@ -574,7 +572,7 @@ async def test_postponed_message_with_reserved_send_time_goes_before_new_message
     limits = limited(messages_per_minute=60)
     first = [b.put(limits=limits) for _ in range(9)]
     await b.settle()
-    postponed = first[2].exception()
+    postponed = first[2].result()
     assert isinstance(postponed, Postponed)
     clock.forward(postponed.wait_s)
     parked = ParkingState(
@@ -588,7 +586,7 @@ async def test_postponed_message_with_reserved_send_time_goes_before_new_message
         clock.forward(0.6)
     await b.settle()
     assert back.result() is ACCEPTED
-    assert isinstance(newcomer.exception(), Postponed)
+    assert isinstance(newcomer.result(), Postponed)
 
 
 async def test_message_requeued_early_keeps_reserved_send_time_unless_rate_limits_changed(make_harness):
@@ -596,12 +594,12 @@ async def test_message_requeued_early_keeps_reserved_send_time_unless_rate_limit
     limits = limited(messages_per_minute=1)
     jobs = [b.put(limits=limits) for _ in range(3)]
     await b.settle()
-    postponed = jobs[2].exception()
+    postponed = jobs[2].result()
     assert isinstance(postponed, Postponed)
     parked = ParkingState(
         until=START, source=None, reservation_key=postponed.reservation_key, park_count=0, seen_at=START
     )
-    again = await outcome(b.put(limits=limits, parked=parked, early_s=1234.0))
+    again = await b.put(limits=limits, parked=parked, early_s=1234.0)
     assert isinstance(again, Postponed)
     assert (again.wait_s, again.reservation_key) == (1234.0, postponed.reservation_key)
     assert await b.put(limits=limited(messages_per_minute=6000), parked=parked, early_s=1234.0) is ACCEPTED
@@ -612,7 +610,7 @@ async def test_job_that_would_expire_first_gets_no_rate_limit_reservation(make_h
     limits = limited(messages_per_minute=1)
     jobs = [b.put(limits=limits, expires_in_s=100.0) for _ in range(5)]
     await b.settle()
-    waits = [job.exception().wait_s for job in jobs[1:]]
+    waits = [job.result().wait_s for job in jobs[1:]]
     assert waits[0] < 100
     assert waits[-2:] == [100.0, 100.0]
     assert b.dispatcher.queues()[0].limiter.backlog_s() < 200
@@ -626,7 +624,7 @@ async def test_job_with_long_rate_limit_wait_is_postponed(make_harness):
     await b.settle()
     b.opener.gate.set()
     assert await asyncio.gather(*jobs) == [ACCEPTED] * 2
-    third = await outcome(b.put(limits=limits))
+    third = await b.put(limits=limits)
     assert isinstance(third, Postponed)
     assert third.wait_s > 50
 
@@ -729,12 +727,12 @@ async def test_jobs_beyond_ready_queue_limit_are_postponed_with_backoff(make_har
     limits = limited(ready_messages=2)
     jobs = [b.put(limits=limits) for _ in range(4)]
     await b.settle()
-    postponed = jobs[3].exception()
+    postponed = jobs[3].result()
     assert isinstance(postponed, Postponed)
     assert postponed.reason == "full"
     assert 7.5 <= postponed.wait_s <= 15
     parked = ParkingState(until=START, source=None, reservation_key=b"", park_count=3, seen_at=START)
-    later = await outcome(b.put(limits=limits, parked=parked))
+    later = await b.put(limits=limits, parked=parked)
     assert isinstance(later, Postponed)
     assert 60 <= later.wait_s <= 120
     b.opener.gate.set()
@@ -753,8 +751,8 @@ async def test_excess_mail_for_slow_site_is_postponed_under_memory_pressure(make
     b.is_congested = True
     await b.sweep()
     assert [n for n, job in enumerate(jobs) if not job.done()] == list(range(20))
-    assert {job.exception().reason for job in jobs[20:]} == {"full"}
-    assert isinstance(await outcome(b.put()), Postponed)
+    assert {job.result().reason for job in jobs[20:]} == {"full"}
+    assert isinstance(await b.put(), Postponed)
     b.opener.gate.set()
     assert set(await asyncio.gather(*jobs[:20])) == {ACCEPTED}
 
@@ -786,7 +784,7 @@ async def test_unresponsive_sites_together_hold_at_most_a_quarter_of_amqp_prefet
     await b.sweep()
     waiting = [job for job in jobs if not job.done()]
     assert len(waiting) == 100
-    assert {job.exception().reason for job in jobs if job.done()} == {"full"}
+    assert {job.result().reason for job in jobs if job.done()} == {"full"}
     b.opener.open_gate.set()
     assert set(await asyncio.gather(*waiting)) == {ACCEPTED}
 
@@ -811,7 +809,7 @@ async def test_messages_being_sent_count_toward_prefetch_limit_for_unresponsive_
 async def test_jobs_beyond_daily_cap_are_postponed(make_harness):
     b = make_harness()
     jobs = [b.put(daily=DailyCap(2, b"day")) for _ in range(4)]
-    outcomes = [await outcome(job) for job in jobs]
+    outcomes = [await job for job in jobs]
     assert outcomes[:2] == [ACCEPTED] * 2
     assert [postponed.reason for postponed in outcomes[2:]] == ["warm-up"] * 2
 
@@ -820,7 +818,7 @@ async def test_no_connection_is_opened_after_daily_cap_is_reached(make_harness):
     b = make_harness()
     day = DailyCap(1, b"day")
     assert await b.put(daily=day) is ACCEPTED
-    postponed = await outcome(b.put(daily=day, route=site("other")))
+    postponed = await b.put(daily=day, route=site("other"))
     assert postponed.reason == "warm-up"
     assert len(b.opener.opened) == 1
 
@@ -832,7 +830,7 @@ async def test_waiting_jobs_are_rechecked_after_rule_change(make_harness, monkey
     running, waiting = b.put(), b.put()
     await b.settle()
     b.dispatcher.recheck_waiting()
-    assert isinstance(await outcome(waiting), RulesChanged)
+    assert isinstance(await waiting, RulesChanged)
     b.opener.gate.set()
     assert await running is ACCEPTED
     await until(lambda: not b.dispatcher.queues())
@@ -862,7 +860,7 @@ async def test_urgent_mail_bypasses_rate_limit_backlog(make_harness):
     await b.settle()
     urgent = b.put("urgent", limits=limits, urgent=True)
     await b.settle()
-    assert sum(job.done() and isinstance(job.exception(), Postponed) for job in news) > 100
-    assert not (urgent.done() and urgent.exception())
+    assert sum(job.done() and isinstance(job.result(), Postponed) for job in news) > 100
+    assert not urgent.done() or urgent.result() is ACCEPTED
     for job in (*news, urgent):
         job.cancel()
