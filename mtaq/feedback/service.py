@@ -24,6 +24,7 @@ from mtaq.feedback.suppress import decide_suppression
 from mtaq.feedback.tokens import Tokens
 from mtaq.limits.deadlines import scale_deadline
 from mtaq.model.address import Address
+from mtaq.model.amqp_headers import DEAD_REASON_HEADER
 from mtaq.model.errors import BrokerError, TopologyMismatch, UnconfirmedPublish
 from mtaq.model.queue_message import QueueMessage
 from mtaq.state.blocking import run_in_thread
@@ -257,7 +258,7 @@ class FeedbackService:
                 await self._broker.publish(queue, message, timeout_s=PUBLISH_TIMEOUT_S)
         except (UnconfirmedPublish, TopologyMismatch) as error:
             reason = f"feedback, but queue {queue} rejected it: {error}"[:MAX_REASON_CHARS]
-            dead_letter = replace(message, headers={**message.headers, "reason": reason})
+            dead_letter = replace(message, headers={**message.headers, **DEAD_REASON_HEADER.write(reason)})
             await self._broker.publish(self.settings.queues.rabbitmq_dead, dead_letter, timeout_s=PUBLISH_TIMEOUT_S)
 
     def _log(self, mail: SentMail, feedback: Feedback) -> None:
