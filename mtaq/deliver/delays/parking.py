@@ -32,8 +32,6 @@ from mtaq.model.amqp_headers import (
 ParkingReason = Literal["throttle", "full", "pause", "warm-up", "storage", "database", "source-ip"]
 PARKING_REASONS: tuple[ParkingReason, ...] = get_args(ParkingReason)
 
-UNTIL_HEADER = PARKED_UNTIL_HEADER.name
-
 #: The backoff reaches its maximum well before this count.
 _MAX_PARK_COUNT = 100
 #: A site name lists all its MX hosts, so it is truncated to keep AMQP headers small.
