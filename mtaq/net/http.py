@@ -1,7 +1,7 @@
-"""A minimal HTTP/1.1 client based on h11 (RFC 9112).
+"""HTTP/1.1 requests with httpcore2, the protocol layer of httpx2.
 
-It uses one connection per request, with no redirects, cookies or compression. Responses are limited in size and time,
-and all network failures raise ``OSError``.
+Each request has its own connection, with no redirects, cookies or decompression. Responses are limited in size and
+time, and all network failures raise ``OSError``.
 """
 
 from __future__ import annotations
@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import logging
 import ssl
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from urllib.parse import SplitResult, unquote, urlsplit
+from typing import Any, Self
+from urllib.parse import SplitResult, quote, unquote, urlsplit
 
 import h11
 
@@ -20,8 +22,12 @@ from mtaq.net.streams import open_stream, resolve_tls_context, system_context
 from mtaq.version import __version__
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
+#: The limit for everything that precedes the body, including interim responses.
 _MAX_HEADER_BYTES = 65_536
-_MAX_INTERIM_RESPONSES = 10
+#: httpcore2 enables ALPN on the TLS context that it is given, so it never gets one that other protocols share.
+_UNUSED_CONTEXT = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+logging.getLogger("httpcore2").setLevel(logging.WARNING)  # its debug messages quote responses
 
 
 class BadResponse(OSError):
@@ -70,22 +76,40 @@ async def request(
         OSError: The connection or TLS failed, the request timed out, or the response is malformed or too large.
         ValueError: *url* or *headers* is invalid.
     """
+    import httpcore2  # slow to import, and most workers make no requests
+
     parts = urlsplit(url)
     if parts.scheme not in _DEFAULT_PORTS or not parts.hostname:
         raise ValueError("expected a URL like https://host/path")
-    http = h11.Connection(h11.CLIENT, max_incomplete_event_size=_MAX_HEADER_BYTES)
-    request_bytes = _encode_request(http, method, parts, headers or {}, body)
-    port = parts.port or _DEFAULT_PORTS[parts.scheme]
-    tls = _choose_tls_setting(parts, verify)
+    head = _build_request_head(method, parts, headers or {})
+    host, port = parts.hostname, parts.port or _DEFAULT_PORTS[parts.scheme]
+    tls = parts.scheme == "https" and (verify or system_context(verified=False))
     if proxy is None:
-        stream = open_stream(parts.hostname, port, tls=tls, timeout_s=timeout_s, address=address)
+        stream, tunnel = open_stream(host, port, tls=tls, timeout_s=timeout_s, address=address), None
     else:
-        stream = _open_tunnel(proxy, parts.hostname, port, tls=tls, timeout_s=timeout_s)
-    async with stream as (reader, writer):
-        writer.write(request_bytes)
-        with contextlib.suppress(ConnectionError):  # a server may answer and close before it has read everything
-            await writer.drain()
-        return await read_response(reader, http, max_bytes=max_response_bytes)
+        proxy_host, proxy_port, proxy_tls, proxy_headers = _parse_proxy(proxy)
+        stream = open_stream(proxy_host, proxy_port, tls=proxy_tls, timeout_s=timeout_s)
+        tunnel = httpcore2.Proxy("http://proxy", headers=proxy_headers)  # the stream determines the real address
+    url_host = f"[{host}]" if ":" in host else quote(host)
+    target = httpcore2.URL(scheme=parts.scheme, host=url_host, port=port, target=head.target)
+    content = body if body or method not in ("GET", "HEAD") else None
+    try:
+        async with stream as (reader, writer):
+            backend: Any = _NetworkBackend(reader, writer, host, tunnel_tls=proxy is not None and tls)
+            pool = httpcore2.AsyncConnectionPool(_UNUSED_CONTEXT, tunnel, network_backend=backend)
+            async with pool.stream(method, target, headers=head.headers.raw_items(), content=content) as response:
+                backend.is_reading_body = True
+                received = bytearray()
+                async with contextlib.aclosing(response.aiter_stream()) as blocks:
+                    async for block in blocks:
+                        received += block
+                        if len(received) > max_response_bytes:
+                            raise BadResponse(f"the response is larger than {max_response_bytes} bytes")
+                return HttpResponse(response.status, _merge_headers(response.headers), bytes(received))
+    except httpcore2.RemoteProtocolError as error:
+        raise BadResponse(f"invalid HTTP/1.1 response: {error}") from error
+    except httpcore2.ProxyError as error:  # the status code, then a reason phrase that could echo the password
+        raise OSError(f"the proxy refused the connection with HTTP {str(error)[:3]}") from None
 
 
 def find_proxy(url: str) -> str | None:
@@ -96,44 +120,29 @@ def find_proxy(url: str) -> str | None:
     return getproxies().get("https") if parts.scheme == "https" and not proxy_bypass(parts.netloc) else None
 
 
-@contextlib.asynccontextmanager
-async def _open_tunnel(
-    proxy: str, host: str, port: int, *, tls: bool | ssl.SSLContext, timeout_s: float
-) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """Like ``open_stream``, but with CONNECT (RFC 9110 §9.3.6). Errors omit *proxy*, which may contain a password."""
+def basic_auth_header(user: str, password: str) -> str:
+    """Return the ``Authorization`` header value for Basic credentials, encoded as UTF-8 (RFC 7617 §2.1)."""
+    return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()
+
+
+def _parse_proxy(proxy: str) -> tuple[str, int, bool, list[tuple[bytes, bytes]]]:
+    """Return the host, port, use of TLS and CONNECT headers. Errors omit *proxy*, which may contain a password."""
     try:
         parts = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
-        proxy_host, default_port = parts.hostname or "", _DEFAULT_PORTS[parts.scheme]
-        proxy_port = parts.port or default_port
+        default_port = _DEFAULT_PORTS[parts.scheme]
+        port = parts.port or default_port
     except (ValueError, KeyError):
         raise OSError("the proxy address is not valid; expected a URL like http://host:3128") from None
-    authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-    headers = [("Host", authority)]
-    if parts.username is not None:
-        headers += [("Proxy-Authorization", basic_auth_header(unquote(parts.username), unquote(parts.password or "")))]
-    http = h11.Connection(h11.CLIENT, max_incomplete_event_size=_MAX_HEADER_BYTES)
-    async with open_stream(proxy_host, proxy_port, tls=parts.scheme == "https", timeout_s=timeout_s) as (
-        reader,
-        writer,
-    ):
-        writer.write(http.send(h11.Request(method="CONNECT", target=authority, headers=headers)) or b"")
-        response = await read_response(reader, http, max_bytes=_MAX_HEADER_BYTES)
-        if response.status >= 300:
-            raise OSError(f"the proxy refused the connection with HTTP {response.status}")
-        if context := await resolve_tls_context(tls):
-            await writer.start_tls(context, server_hostname=host)
-        yield reader, writer
+    headers = [] if parts.username is None else [(b"Proxy-Authorization", _encode_credentials(parts).encode())]
+    return parts.hostname or "", port, parts.scheme == "https", headers
 
 
-def _choose_tls_setting(parts: SplitResult, verify: bool | ssl.SSLContext) -> bool | ssl.SSLContext:
-    if parts.scheme == "http":
-        return False
-    return system_context(verified=False) if verify is False else verify
+def _encode_credentials(parts: SplitResult) -> str:
+    return basic_auth_header(unquote(parts.username or ""), unquote(parts.password or ""))
 
 
-def _encode_request(
-    http: h11.Connection, method: str, parts: SplitResult, headers: Mapping[str, str], body: bytes
-) -> bytes:
+def _build_request_head(method: str, parts: SplitResult, headers: Mapping[str, str]) -> h11.Request:
+    """Validate the request before connecting, which httpcore2 would do afterwards."""
     fields = {
         "Host": parts.netloc.rpartition("@")[2],
         "User-Agent": f"mtaq/{__version__}",
@@ -141,59 +150,56 @@ def _encode_request(
         "Connection": "close",
     }
     if parts.username is not None:
-        fields["Authorization"] = basic_auth_header(unquote(parts.username), unquote(parts.password or ""))
-    if body or method not in ("GET", "HEAD"):
-        fields["Content-Length"] = str(len(body))
+        fields["Authorization"] = _encode_credentials(parts)
     fields |= headers
     target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
     try:
         encoded_headers = [(name.encode("ascii"), value.encode("latin-1")) for name, value in fields.items()]
-        request_head = http.send(h11.Request(method=method, target=target, headers=encoded_headers))
-        return (request_head or b"") + (http.send(h11.Data(data=body)) or b"") + (http.send(h11.EndOfMessage()) or b"")
-    except (h11.LocalProtocolError, UnicodeEncodeError) as error:
-        raise ValueError(f"invalid URL or header: {error}") from error
+        return h11.Request(method=method, target=target, headers=encoded_headers)
+    except (h11.LocalProtocolError, UnicodeEncodeError):  # their text quotes the value, which may be a secret
+        raise ValueError("invalid character in the URL or a header") from None
 
 
-def basic_auth_header(user: str, password: str) -> str:
-    """Return the ``Authorization`` header value for Basic credentials, encoded as UTF-8 (RFC 7617 §2.1)."""
-    return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()
-
-
-async def read_response(reader: asyncio.StreamReader, http: h11.Connection, *, max_bytes: int) -> HttpResponse:
-    """Read the final response, skipping interim ones (RFC 9110 §15.2). A successful CONNECT ends with its headers.
-
-    Raises:
-        BadResponse: The response is malformed, truncated or larger than *max_bytes*.
-        OSError: The connection failed.
-    """
-    response_head: h11.Response | None = None
-    body = bytearray()
-    interim_count = 0
-    while True:
-        try:
-            event = http.next_event()
-            if event is h11.NEED_DATA:
-                http.receive_data(await reader.read(_MAX_HEADER_BYTES))
-                continue
-        except h11.RemoteProtocolError as error:
-            raise BadResponse(f"invalid HTTP/1.1 response: {error}") from error
-        if isinstance(event, h11.Response):
-            response_head = event
-        elif isinstance(event, h11.Data):
-            body += event.data
-            if len(body) > max_bytes:
-                raise BadResponse(f"the response is larger than {max_bytes} bytes")
-        elif (isinstance(event, h11.EndOfMessage) or event is h11.PAUSED) and response_head is not None:
-            return HttpResponse(response_head.status_code, _merge_headers(response_head), bytes(body))
-        elif interim_count == _MAX_INTERIM_RESPONSES or not isinstance(event, h11.InformationalResponse):
-            raise BadResponse("the server sent no final HTTP response")
-        else:
-            interim_count += 1
-
-
-def _merge_headers(response_head: h11.Response) -> dict[str, str]:
+def _merge_headers(fields: list[tuple[bytes, bytes]]) -> dict[str, str]:
     headers: dict[str, str] = {}
-    for raw_name, raw_value in response_head.headers:
-        name, value = raw_name.decode(), raw_value.decode("latin-1")
+    for raw_name, raw_value in fields:
+        name, value = raw_name.decode().lower(), raw_value.decode("latin-1")
         headers[name] = f"{headers[name]}, {value}" if name in headers else value
     return headers
+
+
+class _NetworkBackend:
+    """Gives httpcore2 a connection from ``open_stream``; see its pitfalls in docs/develop/dependencies.md."""
+
+    def __init__(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, host: str, tunnel_tls: bool | ssl.SSLContext
+    ) -> None:
+        self.is_reading_body = False
+        self._reader, self._writer, self._host, self._tunnel_tls = reader, writer, host, tunnel_tls
+        self._bytes_read = 0
+
+    async def connect_tcp(self, **_: object) -> Self:
+        return self
+
+    async def start_tls(self, *_: object, **__: object) -> Self:
+        """Start TLS inside a proxy's tunnel. A direct connection has already completed its handshake."""
+        if context := await resolve_tls_context(self._tunnel_tls):
+            await self._writer.start_tls(context, server_hostname=self._host)
+        return self
+
+    async def write(self, buffer: bytes, timeout: None = None) -> None:
+        if not self._writer.is_closing():  # a server may answer and close before it has read everything
+            self._writer.write(buffer)
+
+    async def read(self, max_bytes: int, timeout: None = None) -> bytes:
+        if self._bytes_read > _MAX_HEADER_BYTES and not self.is_reading_body:
+            raise BadResponse(f"the response headers are larger than {_MAX_HEADER_BYTES} bytes")
+        data = await self._reader.read(max_bytes)
+        self._bytes_read += len(data)
+        return data
+
+    async def aclose(self) -> None:
+        """Leave closing to ``open_stream``."""
+
+    def get_extra_info(self, info: str) -> None:
+        return None
