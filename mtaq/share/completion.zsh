@@ -1,184 +1,3544 @@
 #compdef mtaq
-# Completion for zsh: put this file as _mtaq into a directory in $fpath, or source it after compinit.
 
-_mtaq_words() {
-    case $1 in
-        '') found=('init:create an initial configuration, a systemd unit and directories; never overwrites files' 'config:check, show and document the configuration' 'run:receive and deliver mail until stopped' 'receive:run only the inbound SMTP server' 'deliver:run only outbound delivery' 'console:run only the web console' 'reload:reload the configuration of the running instance' 'health:check that the running instance is ready (requires metrics-port); exits with 69 if it is not' 'status:show whether mtaq is ready and list any problems; exits with 69 if it is not ready' 'doctor:diagnose this installation and suggest fixes; exits with 1 if a check fails' 'show:show current queues, destination sites and connections' 'trace:show the full history of a message; exits with 1 if it is not found' 'tail:follow message events live, optionally filtered' 'queue:list, inspect, move, purge, export and import queued messages' 'inject:submit JSON messages to the outbox' 'store:check, clean up and read the message store' 'flush:retry deferred messages now; throttles and pauses still apply' 'cancel:cancel queued messages, by ID or by search' 'requeue:move dead letters back to the outbox, or to the script that rejected them' 'resend:resend delivered or failed messages, if their content was retained' 'send:submit a message from standard input (sendmail-compatible)' 'render:render a templated message as an .eml file without sending it' 'sink:run a test SMTP server that accepts all mail and can simulate failures' 'check-auth:test an SMTP AUTH login; exits with 0 if accepted, 77 if rejected, 75 if the backend is down' 'check-domain:check a sending domain’s SPF, DKIM, DMARC and other DNS records; exits with 1 if a check fails' 'check-message:run the inbound checks (SPF, DKIM, DMARC, spam) on a message file' 'block:block client IPs and networks' 'dkim:manage DKIM signing keys' 'dns-override:override the MX hosts of a domain' 'pause:pause delivery' 'throttle:limit delivery rates and connections' 'flood:back off when a server sends a matching reply' 'force-error:fail or defer mail to given recipients without sending it' 'local:manage local recipient addresses' 'pool:manage pools of source IPs' 'response:override how SMTP replies are handled' 'rewrite:rewrite addresses, tags and properties before delivery' 'route:send selected mail through named smarthosts, directly, or to an LMTP server' 'sender:set allowed senders and quotas for SMTP AUTH users and API tokens' 'source:set the EHLO names and SOCKS5 proxies of source IPs' 'tls:set the outbound TLS level for a domain or site' 'token:manage API tokens' 'warm-up:warm up new source IPs with daily sending caps' 'resume:resume paused delivery, by pause ID or conditions; exits with 1 if no pause matches' 'suppress:manage the suppression list' 'help:list all commands, or show help for one, as in `mtaq help pool add`' 'completion:print a completion script for bash, zsh or fish' 'version:print the versions of mtaq, Python and the event loop') ;;
-        'init') found=('--help' '--script' '--root') ;;
-        'config') found=('check:validate the configuration and report all errors; exits with 78 if there are any' 'show:print the effective values and where each came from; passwords are masked' 'example:print an example configuration file with all keys' 'docs:print the reference for all configuration keys') ;;
-        'config check') found=('--help' '--config' '--smtp-port=' '--smtp-secure-port=' '--smtp-connections=' '--smtp-connections-in=' '--smtp-connections-out=' '--smtp-connections-wait=' '--smtp-memory=' '--smtp-ip=' '--smtp-hostname=' '--smtp-range=' '--smtp-proxy=' '--smtp-connections-per-ip=' '--smtp-rate-per-ip=' '--smtp-certificate=' '--smtp-key=' '--smtp-ciphers=' '--smtp-tls-min=' '--smtp-tls-client-ca=' '--smtp-auth=' '--smtp-auth-plaintext-range=' '--smtp-auth-failures=' '--smtp-auth-required=' '--smtp-enabled=' '--smtp-relay=' '--smtp-validate-address=' '--smtp-repair=' '--smtp-sender-domain=' '--smtp-recipient-domain=' '--smtp-recipient-delimiter=' '--smtp-probe-senders=' '--smtp-maxsize=' '--smtp-max-recipients=' '--smtp-protection=' '--smtp-timeout=' '--smtp-session-timeout=' '--smtp-greeting-delay=' '--smtp-max-hops=' '--smtp-tags=' '--smtp-archive=' '--smtp-extract=' '--smtp-extract-range=' '--smtp-parse=' '--smtp-check=' '--smtp-check-reject=' '--smtp-check-exempt-range=' '--smtp-auth-results=' '--smtp-received-spf=' '--smtp-authserv-id=' '--spamassassin-host=' '--spamassassin-port=' '--rspamd-address=' '--smtp-hook=' '--smtp-pipeline=' '--smtp-hook-timeout=' '--smtp-mappable-ips=' '--smtp-unmappable-ips=' '--dsn-advertise=' '--spool-directory=' '--spool-fail-directory=' '--spool-delay=' '--spool-remove=' '--spool-extract=' '--rabbitmq-address=' '--rabbitmq-verify=' '--rabbitmq-management=' '--rabbitmq-outbox=' '--rabbitmq-inbox=' '--rabbitmq-local=' '--rabbitmq-reports=' '--rabbitmq-refused=' '--rabbitmq-results=' '--rabbitmq-success=' '--rabbitmq-failure=' '--rabbitmq-retry=' '--rabbitmq-feedback=' '--rabbitmq-dsn=' '--rabbitmq-tls-reports=' '--rabbitmq-dead=' '--rabbitmq-exchange=' '--rabbitmq-declare=' '--rabbitmq-type=' '--rabbitmq-durable=' '--rabbitmq-persistent=' '--rabbitmq-maxpriority=' '--rabbitmq-encoding=' '--rabbitmq-qos=' '--rabbitmq-throttle=' '--rabbitmq-maxsize=' '--rabbitmq-heartbeat=' '--storage-address=' '--storage-policy=' '--storage-threshold=' '--storage-total-threshold=' '--storage-ttl=' '--storage-queues=' '--storage-timeout=' '--storage-reschedule=' '--storage-threads=' '--smtp-default-ips=' '--smtp-sink-address=' '--smtp-sink-port=' '--smarthost=' '--smarthost-provider=' '--smarthost-port=' '--smarthost-username=' '--smarthost-password=' '--smarthost-oauth2-tenant=' '--smarthost-oauth2-client-id=' '--smarthost-oauth2-client-secret=' '--smarthost-oauth2-refresh-token=' '--smarthost-oauth2-token-url=' '--smarthost-oauth2-scope=' '--smarthost-oauth2-token-file=' '--smarthost-allow-plaintext-auth=' '--smarthost-replace-sender=' '--smarthost-signed-return-path=' '--smarthost-fallback=' '--smarthost-security=' '--delivery-port=' '--delivery-secure-port=' '--delivery-convert-8bit=' '--delivery-security=' '--delivery-tls-policies=' '--tls-report-from=' '--max-delivertime=' '--max-attempts=' '--retry-interval=' '--retry-jitter=' '--validate-envelope=' '--validate-recipient=' '--dsn-notify=' '--dsn-ret=' '--dsn-from=' '--dsn-untrusted=' '--dsn-delay-after=' '--idempotency-ttl=' '--delivery-connections-per-site=' '--delivery-messages-per-connection=' '--delivery-max-recipients=' '--delivery-idle=' '--delivery-timeouts=' '--delivery-attempt-timeout=' '--delivery-allow-private=' '--feedback-address=' '--feedback-suppress=' '--feedback-age=' '--unsubscribe-url=' '--unsubscribe-port=' '--dns-nameserver=' '--dns-min-ttl=' '--dns-timeout=' '--dns-interval=' '--dns-attempts=' '--dns-capacity=' '--dns-rotate=' '--dns-trust-ad=' '--database-address=' '--database-ttl=' '--cluster-exchange=' '--data-directory=' '--run-directory=' '--user=' '--server-id=' '--smtp-threads=' '--metrics-port=' '--application-log=' '--log-format=' '--log-level=' '--history-size=' '--history-age=' '--history-dialogues=' '--history-subjects=' '--traces-endpoint=' '--traces-percent=' '--www-port=' '--www-secure-port=' '--www-ip=' '--www-url=' '--www-proxies=' '--www-auth=' '--www-roles=' '--www-inject-queue=' '--www-certificate=' '--www-private-key=' '--www-ciphers=' '--smtp-sink-directory=') ;;
-        'config show') found=('--help' '--config' '--smtp-port=' '--smtp-secure-port=' '--smtp-connections=' '--smtp-connections-in=' '--smtp-connections-out=' '--smtp-connections-wait=' '--smtp-memory=' '--smtp-ip=' '--smtp-hostname=' '--smtp-range=' '--smtp-proxy=' '--smtp-connections-per-ip=' '--smtp-rate-per-ip=' '--smtp-certificate=' '--smtp-key=' '--smtp-ciphers=' '--smtp-tls-min=' '--smtp-tls-client-ca=' '--smtp-auth=' '--smtp-auth-plaintext-range=' '--smtp-auth-failures=' '--smtp-auth-required=' '--smtp-enabled=' '--smtp-relay=' '--smtp-validate-address=' '--smtp-repair=' '--smtp-sender-domain=' '--smtp-recipient-domain=' '--smtp-recipient-delimiter=' '--smtp-probe-senders=' '--smtp-maxsize=' '--smtp-max-recipients=' '--smtp-protection=' '--smtp-timeout=' '--smtp-session-timeout=' '--smtp-greeting-delay=' '--smtp-max-hops=' '--smtp-tags=' '--smtp-archive=' '--smtp-extract=' '--smtp-extract-range=' '--smtp-parse=' '--smtp-check=' '--smtp-check-reject=' '--smtp-check-exempt-range=' '--smtp-auth-results=' '--smtp-received-spf=' '--smtp-authserv-id=' '--spamassassin-host=' '--spamassassin-port=' '--rspamd-address=' '--smtp-hook=' '--smtp-pipeline=' '--smtp-hook-timeout=' '--smtp-mappable-ips=' '--smtp-unmappable-ips=' '--dsn-advertise=' '--spool-directory=' '--spool-fail-directory=' '--spool-delay=' '--spool-remove=' '--spool-extract=' '--rabbitmq-address=' '--rabbitmq-verify=' '--rabbitmq-management=' '--rabbitmq-outbox=' '--rabbitmq-inbox=' '--rabbitmq-local=' '--rabbitmq-reports=' '--rabbitmq-refused=' '--rabbitmq-results=' '--rabbitmq-success=' '--rabbitmq-failure=' '--rabbitmq-retry=' '--rabbitmq-feedback=' '--rabbitmq-dsn=' '--rabbitmq-tls-reports=' '--rabbitmq-dead=' '--rabbitmq-exchange=' '--rabbitmq-declare=' '--rabbitmq-type=' '--rabbitmq-durable=' '--rabbitmq-persistent=' '--rabbitmq-maxpriority=' '--rabbitmq-encoding=' '--rabbitmq-qos=' '--rabbitmq-throttle=' '--rabbitmq-maxsize=' '--rabbitmq-heartbeat=' '--storage-address=' '--storage-policy=' '--storage-threshold=' '--storage-total-threshold=' '--storage-ttl=' '--storage-queues=' '--storage-timeout=' '--storage-reschedule=' '--storage-threads=' '--smtp-default-ips=' '--smtp-sink-address=' '--smtp-sink-port=' '--smarthost=' '--smarthost-provider=' '--smarthost-port=' '--smarthost-username=' '--smarthost-password=' '--smarthost-oauth2-tenant=' '--smarthost-oauth2-client-id=' '--smarthost-oauth2-client-secret=' '--smarthost-oauth2-refresh-token=' '--smarthost-oauth2-token-url=' '--smarthost-oauth2-scope=' '--smarthost-oauth2-token-file=' '--smarthost-allow-plaintext-auth=' '--smarthost-replace-sender=' '--smarthost-signed-return-path=' '--smarthost-fallback=' '--smarthost-security=' '--delivery-port=' '--delivery-secure-port=' '--delivery-convert-8bit=' '--delivery-security=' '--delivery-tls-policies=' '--tls-report-from=' '--max-delivertime=' '--max-attempts=' '--retry-interval=' '--retry-jitter=' '--validate-envelope=' '--validate-recipient=' '--dsn-notify=' '--dsn-ret=' '--dsn-from=' '--dsn-untrusted=' '--dsn-delay-after=' '--idempotency-ttl=' '--delivery-connections-per-site=' '--delivery-messages-per-connection=' '--delivery-max-recipients=' '--delivery-idle=' '--delivery-timeouts=' '--delivery-attempt-timeout=' '--delivery-allow-private=' '--feedback-address=' '--feedback-suppress=' '--feedback-age=' '--unsubscribe-url=' '--unsubscribe-port=' '--dns-nameserver=' '--dns-min-ttl=' '--dns-timeout=' '--dns-interval=' '--dns-attempts=' '--dns-capacity=' '--dns-rotate=' '--dns-trust-ad=' '--database-address=' '--database-ttl=' '--cluster-exchange=' '--data-directory=' '--run-directory=' '--user=' '--server-id=' '--smtp-threads=' '--metrics-port=' '--application-log=' '--log-format=' '--log-level=' '--history-size=' '--history-age=' '--history-dialogues=' '--history-subjects=' '--traces-endpoint=' '--traces-percent=' '--www-port=' '--www-secure-port=' '--www-ip=' '--www-url=' '--www-proxies=' '--www-auth=' '--www-roles=' '--www-inject-queue=' '--www-certificate=' '--www-private-key=' '--www-ciphers=' '--smtp-sink-directory=') ;;
-        'config example') found=('--help') ;;
-        'config docs') found=('--help') ;;
-        'run') found=('--help' '--config' '--smtp-port=' '--smtp-secure-port=' '--smtp-connections=' '--smtp-connections-in=' '--smtp-connections-out=' '--smtp-connections-wait=' '--smtp-memory=' '--smtp-ip=' '--smtp-hostname=' '--smtp-range=' '--smtp-proxy=' '--smtp-connections-per-ip=' '--smtp-rate-per-ip=' '--smtp-certificate=' '--smtp-key=' '--smtp-ciphers=' '--smtp-tls-min=' '--smtp-tls-client-ca=' '--smtp-auth=' '--smtp-auth-plaintext-range=' '--smtp-auth-failures=' '--smtp-auth-required=' '--smtp-enabled=' '--smtp-relay=' '--smtp-validate-address=' '--smtp-repair=' '--smtp-sender-domain=' '--smtp-recipient-domain=' '--smtp-recipient-delimiter=' '--smtp-probe-senders=' '--smtp-maxsize=' '--smtp-max-recipients=' '--smtp-protection=' '--smtp-timeout=' '--smtp-session-timeout=' '--smtp-greeting-delay=' '--smtp-max-hops=' '--smtp-tags=' '--smtp-archive=' '--smtp-extract=' '--smtp-extract-range=' '--smtp-parse=' '--smtp-check=' '--smtp-check-reject=' '--smtp-check-exempt-range=' '--smtp-auth-results=' '--smtp-received-spf=' '--smtp-authserv-id=' '--spamassassin-host=' '--spamassassin-port=' '--rspamd-address=' '--smtp-hook=' '--smtp-pipeline=' '--smtp-hook-timeout=' '--smtp-mappable-ips=' '--smtp-unmappable-ips=' '--dsn-advertise=' '--spool-directory=' '--spool-fail-directory=' '--spool-delay=' '--spool-remove=' '--spool-extract=' '--rabbitmq-address=' '--rabbitmq-verify=' '--rabbitmq-management=' '--rabbitmq-outbox=' '--rabbitmq-inbox=' '--rabbitmq-local=' '--rabbitmq-reports=' '--rabbitmq-refused=' '--rabbitmq-results=' '--rabbitmq-success=' '--rabbitmq-failure=' '--rabbitmq-retry=' '--rabbitmq-feedback=' '--rabbitmq-dsn=' '--rabbitmq-tls-reports=' '--rabbitmq-dead=' '--rabbitmq-exchange=' '--rabbitmq-declare=' '--rabbitmq-type=' '--rabbitmq-durable=' '--rabbitmq-persistent=' '--rabbitmq-maxpriority=' '--rabbitmq-encoding=' '--rabbitmq-qos=' '--rabbitmq-throttle=' '--rabbitmq-maxsize=' '--rabbitmq-heartbeat=' '--storage-address=' '--storage-policy=' '--storage-threshold=' '--storage-total-threshold=' '--storage-ttl=' '--storage-queues=' '--storage-timeout=' '--storage-reschedule=' '--storage-threads=' '--smtp-default-ips=' '--smtp-sink-address=' '--smtp-sink-port=' '--smarthost=' '--smarthost-provider=' '--smarthost-port=' '--smarthost-username=' '--smarthost-password=' '--smarthost-oauth2-tenant=' '--smarthost-oauth2-client-id=' '--smarthost-oauth2-client-secret=' '--smarthost-oauth2-refresh-token=' '--smarthost-oauth2-token-url=' '--smarthost-oauth2-scope=' '--smarthost-oauth2-token-file=' '--smarthost-allow-plaintext-auth=' '--smarthost-replace-sender=' '--smarthost-signed-return-path=' '--smarthost-fallback=' '--smarthost-security=' '--delivery-port=' '--delivery-secure-port=' '--delivery-convert-8bit=' '--delivery-security=' '--delivery-tls-policies=' '--tls-report-from=' '--max-delivertime=' '--max-attempts=' '--retry-interval=' '--retry-jitter=' '--validate-envelope=' '--validate-recipient=' '--dsn-notify=' '--dsn-ret=' '--dsn-from=' '--dsn-untrusted=' '--dsn-delay-after=' '--idempotency-ttl=' '--delivery-connections-per-site=' '--delivery-messages-per-connection=' '--delivery-max-recipients=' '--delivery-idle=' '--delivery-timeouts=' '--delivery-attempt-timeout=' '--delivery-allow-private=' '--feedback-address=' '--feedback-suppress=' '--feedback-age=' '--unsubscribe-url=' '--unsubscribe-port=' '--dns-nameserver=' '--dns-min-ttl=' '--dns-timeout=' '--dns-interval=' '--dns-attempts=' '--dns-capacity=' '--dns-rotate=' '--dns-trust-ad=' '--database-address=' '--database-ttl=' '--cluster-exchange=' '--data-directory=' '--run-directory=' '--user=' '--server-id=' '--smtp-threads=' '--metrics-port=' '--application-log=' '--log-format=' '--log-level=' '--history-size=' '--history-age=' '--history-dialogues=' '--history-subjects=' '--traces-endpoint=' '--traces-percent=' '--www-port=' '--www-secure-port=' '--www-ip=' '--www-url=' '--www-proxies=' '--www-auth=' '--www-roles=' '--www-inject-queue=' '--www-certificate=' '--www-private-key=' '--www-ciphers=' '--smtp-sink-directory=') ;;
-        'receive') found=('--help' '--config' '--smtp-port=' '--smtp-secure-port=' '--smtp-connections=' '--smtp-connections-in=' '--smtp-connections-out=' '--smtp-connections-wait=' '--smtp-memory=' '--smtp-ip=' '--smtp-hostname=' '--smtp-range=' '--smtp-proxy=' '--smtp-connections-per-ip=' '--smtp-rate-per-ip=' '--smtp-certificate=' '--smtp-key=' '--smtp-ciphers=' '--smtp-tls-min=' '--smtp-tls-client-ca=' '--smtp-auth=' '--smtp-auth-plaintext-range=' '--smtp-auth-failures=' '--smtp-auth-required=' '--smtp-enabled=' '--smtp-relay=' '--smtp-validate-address=' '--smtp-repair=' '--smtp-sender-domain=' '--smtp-recipient-domain=' '--smtp-recipient-delimiter=' '--smtp-probe-senders=' '--smtp-maxsize=' '--smtp-max-recipients=' '--smtp-protection=' '--smtp-timeout=' '--smtp-session-timeout=' '--smtp-greeting-delay=' '--smtp-max-hops=' '--smtp-tags=' '--smtp-archive=' '--smtp-extract=' '--smtp-extract-range=' '--smtp-parse=' '--smtp-check=' '--smtp-check-reject=' '--smtp-check-exempt-range=' '--smtp-auth-results=' '--smtp-received-spf=' '--smtp-authserv-id=' '--spamassassin-host=' '--spamassassin-port=' '--rspamd-address=' '--smtp-hook=' '--smtp-pipeline=' '--smtp-hook-timeout=' '--smtp-mappable-ips=' '--smtp-unmappable-ips=' '--dsn-advertise=' '--spool-directory=' '--spool-fail-directory=' '--spool-delay=' '--spool-remove=' '--spool-extract=' '--rabbitmq-address=' '--rabbitmq-verify=' '--rabbitmq-management=' '--rabbitmq-outbox=' '--rabbitmq-inbox=' '--rabbitmq-local=' '--rabbitmq-reports=' '--rabbitmq-refused=' '--rabbitmq-results=' '--rabbitmq-success=' '--rabbitmq-failure=' '--rabbitmq-retry=' '--rabbitmq-feedback=' '--rabbitmq-dsn=' '--rabbitmq-tls-reports=' '--rabbitmq-dead=' '--rabbitmq-exchange=' '--rabbitmq-declare=' '--rabbitmq-type=' '--rabbitmq-durable=' '--rabbitmq-persistent=' '--rabbitmq-maxpriority=' '--rabbitmq-encoding=' '--rabbitmq-qos=' '--rabbitmq-throttle=' '--rabbitmq-maxsize=' '--rabbitmq-heartbeat=' '--storage-address=' '--storage-policy=' '--storage-threshold=' '--storage-total-threshold=' '--storage-ttl=' '--storage-queues=' '--storage-timeout=' '--storage-reschedule=' '--storage-threads=' '--smtp-default-ips=' '--smtp-sink-address=' '--smtp-sink-port=' '--smarthost=' '--smarthost-provider=' '--smarthost-port=' '--smarthost-username=' '--smarthost-password=' '--smarthost-oauth2-tenant=' '--smarthost-oauth2-client-id=' '--smarthost-oauth2-client-secret=' '--smarthost-oauth2-refresh-token=' '--smarthost-oauth2-token-url=' '--smarthost-oauth2-scope=' '--smarthost-oauth2-token-file=' '--smarthost-allow-plaintext-auth=' '--smarthost-replace-sender=' '--smarthost-signed-return-path=' '--smarthost-fallback=' '--smarthost-security=' '--delivery-port=' '--delivery-secure-port=' '--delivery-convert-8bit=' '--delivery-security=' '--delivery-tls-policies=' '--tls-report-from=' '--max-delivertime=' '--max-attempts=' '--retry-interval=' '--retry-jitter=' '--validate-envelope=' '--validate-recipient=' '--dsn-notify=' '--dsn-ret=' '--dsn-from=' '--dsn-untrusted=' '--dsn-delay-after=' '--idempotency-ttl=' '--delivery-connections-per-site=' '--delivery-messages-per-connection=' '--delivery-max-recipients=' '--delivery-idle=' '--delivery-timeouts=' '--delivery-attempt-timeout=' '--delivery-allow-private=' '--feedback-address=' '--feedback-suppress=' '--feedback-age=' '--unsubscribe-url=' '--unsubscribe-port=' '--dns-nameserver=' '--dns-min-ttl=' '--dns-timeout=' '--dns-interval=' '--dns-attempts=' '--dns-capacity=' '--dns-rotate=' '--dns-trust-ad=' '--database-address=' '--database-ttl=' '--cluster-exchange=' '--data-directory=' '--run-directory=' '--user=' '--server-id=' '--smtp-threads=' '--metrics-port=' '--application-log=' '--log-format=' '--log-level=' '--history-size=' '--history-age=' '--history-dialogues=' '--history-subjects=' '--traces-endpoint=' '--traces-percent=' '--www-port=' '--www-secure-port=' '--www-ip=' '--www-url=' '--www-proxies=' '--www-auth=' '--www-roles=' '--www-inject-queue=' '--www-certificate=' '--www-private-key=' '--www-ciphers=' '--smtp-sink-directory=') ;;
-        'deliver') found=('--help' '--config' '--smtp-port=' '--smtp-secure-port=' '--smtp-connections=' '--smtp-connections-in=' '--smtp-connections-out=' '--smtp-connections-wait=' '--smtp-memory=' '--smtp-ip=' '--smtp-hostname=' '--smtp-range=' '--smtp-proxy=' '--smtp-connections-per-ip=' '--smtp-rate-per-ip=' '--smtp-certificate=' '--smtp-key=' '--smtp-ciphers=' '--smtp-tls-min=' '--smtp-tls-client-ca=' '--smtp-auth=' '--smtp-auth-plaintext-range=' '--smtp-auth-failures=' '--smtp-auth-required=' '--smtp-enabled=' '--smtp-relay=' '--smtp-validate-address=' '--smtp-repair=' '--smtp-sender-domain=' '--smtp-recipient-domain=' '--smtp-recipient-delimiter=' '--smtp-probe-senders=' '--smtp-maxsize=' '--smtp-max-recipients=' '--smtp-protection=' '--smtp-timeout=' '--smtp-session-timeout=' '--smtp-greeting-delay=' '--smtp-max-hops=' '--smtp-tags=' '--smtp-archive=' '--smtp-extract=' '--smtp-extract-range=' '--smtp-parse=' '--smtp-check=' '--smtp-check-reject=' '--smtp-check-exempt-range=' '--smtp-auth-results=' '--smtp-received-spf=' '--smtp-authserv-id=' '--spamassassin-host=' '--spamassassin-port=' '--rspamd-address=' '--smtp-hook=' '--smtp-pipeline=' '--smtp-hook-timeout=' '--smtp-mappable-ips=' '--smtp-unmappable-ips=' '--dsn-advertise=' '--spool-directory=' '--spool-fail-directory=' '--spool-delay=' '--spool-remove=' '--spool-extract=' '--rabbitmq-address=' '--rabbitmq-verify=' '--rabbitmq-management=' '--rabbitmq-outbox=' '--rabbitmq-inbox=' '--rabbitmq-local=' '--rabbitmq-reports=' '--rabbitmq-refused=' '--rabbitmq-results=' '--rabbitmq-success=' '--rabbitmq-failure=' '--rabbitmq-retry=' '--rabbitmq-feedback=' '--rabbitmq-dsn=' '--rabbitmq-tls-reports=' '--rabbitmq-dead=' '--rabbitmq-exchange=' '--rabbitmq-declare=' '--rabbitmq-type=' '--rabbitmq-durable=' '--rabbitmq-persistent=' '--rabbitmq-maxpriority=' '--rabbitmq-encoding=' '--rabbitmq-qos=' '--rabbitmq-throttle=' '--rabbitmq-maxsize=' '--rabbitmq-heartbeat=' '--storage-address=' '--storage-policy=' '--storage-threshold=' '--storage-total-threshold=' '--storage-ttl=' '--storage-queues=' '--storage-timeout=' '--storage-reschedule=' '--storage-threads=' '--smtp-default-ips=' '--smtp-sink-address=' '--smtp-sink-port=' '--smarthost=' '--smarthost-provider=' '--smarthost-port=' '--smarthost-username=' '--smarthost-password=' '--smarthost-oauth2-tenant=' '--smarthost-oauth2-client-id=' '--smarthost-oauth2-client-secret=' '--smarthost-oauth2-refresh-token=' '--smarthost-oauth2-token-url=' '--smarthost-oauth2-scope=' '--smarthost-oauth2-token-file=' '--smarthost-allow-plaintext-auth=' '--smarthost-replace-sender=' '--smarthost-signed-return-path=' '--smarthost-fallback=' '--smarthost-security=' '--delivery-port=' '--delivery-secure-port=' '--delivery-convert-8bit=' '--delivery-security=' '--delivery-tls-policies=' '--tls-report-from=' '--max-delivertime=' '--max-attempts=' '--retry-interval=' '--retry-jitter=' '--validate-envelope=' '--validate-recipient=' '--dsn-notify=' '--dsn-ret=' '--dsn-from=' '--dsn-untrusted=' '--dsn-delay-after=' '--idempotency-ttl=' '--delivery-connections-per-site=' '--delivery-messages-per-connection=' '--delivery-max-recipients=' '--delivery-idle=' '--delivery-timeouts=' '--delivery-attempt-timeout=' '--delivery-allow-private=' '--feedback-address=' '--feedback-suppress=' '--feedback-age=' '--unsubscribe-url=' '--unsubscribe-port=' '--dns-nameserver=' '--dns-min-ttl=' '--dns-timeout=' '--dns-interval=' '--dns-attempts=' '--dns-capacity=' '--dns-rotate=' '--dns-trust-ad=' '--database-address=' '--database-ttl=' '--cluster-exchange=' '--data-directory=' '--run-directory=' '--user=' '--server-id=' '--smtp-threads=' '--metrics-port=' '--application-log=' '--log-format=' '--log-level=' '--history-size=' '--history-age=' '--history-dialogues=' '--history-subjects=' '--traces-endpoint=' '--traces-percent=' '--www-port=' '--www-secure-port=' '--www-ip=' '--www-url=' '--www-proxies=' '--www-auth=' '--www-roles=' '--www-inject-queue=' '--www-certificate=' '--www-private-key=' '--www-ciphers=' '--smtp-sink-directory=') ;;
-        'console') found=('--help' '--config') ;;
-        'reload') found=('--help' '--config') ;;
-        'health') found=('--help' '--config') ;;
-        'status') found=('--help' '--json' '--config') ;;
-        'doctor') found=('--help' '--json' '--config') ;;
-        'show') found=('queues:show the number of messages in each queue and delay queue' 'sites:show the waiting messages, connections, rates and limits of each site' 'connections:show open inbound and outbound connections') ;;
-        'show queues') found=('--help' '--json' '--config') ;;
-        'show sites') found=('--help' '--json' '--config' '--parked') ;;
-        'show connections') found=('--help' '--json' '--config') ;;
-        'trace') found=('--help' '--json' '--config' '--queues' '--log') ;;
-        'tail') found=('--help' '--json' '--config') ;;
-        'queue') found=('list:show the number of messages in each queue' 'peek:show the oldest messages in a queue without removing them' 'move:move messages to another queue; delayed messages become due immediately' 'purge:permanently delete messages from a queue, after confirmation' 'export:write all messages in a queue as JSON Lines, without removing them' 'import:import exported messages from standard input, skipping duplicates') ;;
-        'queue list') found=('--help' '--json' '--config') ;;
-        'queue peek') found=('--help' '--json' '--config' '--limit' '--delayed' '--content') ;;
-        'queue move') found=('--help' '--json' '--config' '--limit' '--match' '--dry-run') ;;
-        'queue purge') found=('--help' '--json' '--config' '--limit' '--match' '--older-than' '--dry-run' '--yes') ;;
-        'queue export') found=('--help' '--json' '--config' '--no-store') ;;
-        'queue import') found=('--help' '--json' '--config' '--no-store') ;;
-        'inject') found=('--help' '--json' '--config') ;;
-        'store') found=('check:write, read and delete a test object, and count the stored objects' 'sweep:delete old content that no queued message refers to (also runs daily)' 'get:write the content stored under a key to standard output') ;;
-        'store check') found=('--help' '--json' '--config') ;;
-        'store sweep') found=('--help' '--json' '--config') ;;
-        'store get') found=('--help' '--json' '--config') ;;
-        'flush') found=('--help' '--json' '--config' '--domain' '--source' '--id' '--cause' '--all') ;;
-        'cancel') found=('--help' '--json' '--config' '--id' '--bounce' '--dry-run' '--yes') ;;
-        'requeue') found=('--help' '--json' '--config' '--from' '--limit' '--match' '--dry-run') ;;
-        'resend') found=('--help' '--json' '--config' '--dry-run') ;;
-        'send') found=('--help' '--as-sendmail' '--server' '--config') ;;
-        'render') found=('--help' '--output' '--config') ;;
-        'sink') found=('--help' '--listen' '--listen-tls' '--hostname' '--maxsize' '--maildir' '--trial' '--log' '--log-all' '--discard' '--certificate' '--key' '--ca' '--script' '--rule' '--texts' '--reply' '--drop' '--delay' '--percent' '--seed') ;;
-        'check-auth') found=('--help' '--port' '--password-stdin' '--config') ;;
-        'check-domain') found=('--help' '--ip' '--selector' '--json' '--config') ;;
-        'check-message') found=('--help' '--ip' '--helo' '--from' '--port' '--json' '--config') ;;
-        'block') found=('add:reject connections from these networks; replaces existing blocks for them' 'list:list all active block rules' 'remove:remove one or more rules; exits with 1 if a rule is not found') ;;
-        'block add') found=('--help' '--json' '--config' '--reason' '--expires' '--for') ;;
-        'block list') found=('--help' '--json' '--config') ;;
-        'block remove') found=('--help' '--json' '--config') ;;
-        'dkim') found=('add:import a DKIM private key; replaces any key with the same domain and selector' 'list:list all active dkim rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'generate:generate a DKIM key, start signing with it, and print the DNS record to publish' 'record:print the DNS record for a key; exits with 1 if the key is not found' 'reveal:print a private key; exits with 1 if it is not found') ;;
-        'dkim add') found=('--help' '--json' '--config' '--signs' '--header' '--starts' '--key' '--reason' '--expires' '--for') ;;
-        'dkim list') found=('--help' '--json' '--config') ;;
-        'dkim remove') found=('--help' '--json' '--config') ;;
-        'dkim show') found=('--help' '--json' '--config') ;;
-        'dkim generate') found=('--help' '--json' '--config' '--algorithm' '--reason' '--expires' '--for' '--signs' '--header' '--starts') ;;
-        'dkim record') found=('--help' '--json' '--config') ;;
-        'dkim reveal') found=('--help' '--json' '--config') ;;
-        'dns-override') found=('add:deliver mail for a domain to these hosts; replaces any override for the same domain' 'list:list all active dns-override rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found') ;;
-        'dns-override add') found=('--help' '--json' '--config' '--reason' '--expires' '--for') ;;
-        'dns-override list') found=('--help' '--json' '--config') ;;
-        'dns-override remove') found=('--help' '--json' '--config') ;;
-        'dns-override show') found=('--help' '--json' '--config') ;;
-        'pause') found=('add:pause delivery of matching messages until the pause expires or is lifted with `mtaq resume`' 'list:list all active pause rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found') ;;
-        'pause add') found=('--help' '--json' '--config' '--source' '--pool' '--domain' '--site' '--tag' '--sender-domain' '--route' '--all' '--reason' '--expires' '--for') ;;
-        'pause list') found=('--help' '--json' '--config') ;;
-        'pause remove') found=('--help' '--json' '--config') ;;
-        'pause show') found=('--help' '--json' '--config') ;;
-        'throttle') found=('add:limit the rate and connection count for a destination; replaces any throttle with the same scope' 'list:list all active throttle rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'test:show the effective limits for a source IP and destination') ;;
-        'throttle add') found=('--help' '--json' '--config' '--source' '--pool' '--domain' '--site' '--messages' '--burst' '--bytes' '--new-connections' '--connections' '--messages-per-connection' '--ready' '--together' '--reason' '--expires' '--for') ;;
-        'throttle list') found=('--help' '--json' '--config') ;;
-        'throttle remove') found=('--help' '--json' '--config') ;;
-        'throttle show') found=('--help' '--json' '--config') ;;
-        'throttle test') found=('--help' '--json' '--config' '--source' '--pool' '--domain' '--site' '--why') ;;
-        'flood') found=('add:pause or temporarily throttle delivery to a site when it sends a matching reply' 'list:list all active flood rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'test:list the patterns that match a reply (the first one applies); exits with 1 if none matches') ;;
-        'flood add') found=('--help' '--json' '--config' '--position' '--code' '--status' '--text' '--source' '--pool' '--domain' '--site' '--pause' '--messages' '--burst' '--bytes' '--new-connections' '--connections' '--messages-per-connection' '--ready' '--limits-for' '--for' '--all-sources' '--reason' '--expires') ;;
-        'flood list') found=('--help' '--json' '--config') ;;
-        'flood remove') found=('--help' '--json' '--config') ;;
-        'flood show') found=('--help' '--json' '--config') ;;
-        'flood test') found=('--help' '--json' '--config' '--code' '--status' '--source' '--pool' '--domain' '--site') ;;
-        'force-error') found=('add:fail or defer mail to these recipients with a fixed reply, without sending it' 'list:list all active force-error rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found') ;;
-        'force-error add') found=('--help' '--json' '--config' '--sender-domain' '--tag' '--code' '--status' '--text' '--reason' '--expires' '--for') ;;
-        'force-error list') found=('--help' '--json' '--config') ;;
-        'force-error remove') found=('--help' '--json' '--config') ;;
-        'force-error show') found=('--help' '--json' '--config') ;;
-        'local') found=('add:treat these addresses as local and accept mail for them' 'list:list all active local rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'test:show whether addresses are local and which pattern matches; exits with 1 if one is not local') ;;
-        'local add') found=('--help' '--json' '--config' '--kind' '--comment') ;;
-        'local list') found=('--help' '--json' '--config') ;;
-        'local remove') found=('--help' '--json' '--config' '--kind') ;;
-        'local test') found=('--help' '--json' '--config') ;;
-        'pool') found=('add:create an IP pool; replaces any pool with the same name' 'list:list all active pool rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found') ;;
-        'pool add') found=('--help' '--json' '--config' '--reason' '--expires' '--for') ;;
-        'pool list') found=('--help' '--json' '--config') ;;
-        'pool remove') found=('--help' '--json' '--config') ;;
-        'pool show') found=('--help' '--json' '--config') ;;
-        'response') found=('add:retry, fail or modify a message when a server sends a matching reply' 'list:list all active response rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'test:list the patterns that match a reply (the first one applies); exits with 1 if none matches') ;;
-        'response add') found=('--help' '--json' '--config' '--position' '--code' '--status' '--text' '--source' '--pool' '--domain' '--site' '--state' '--tag' '--action' '--delay' '--add-tag' '--set' '--reason' '--expires' '--for') ;;
-        'response list') found=('--help' '--json' '--config') ;;
-        'response remove') found=('--help' '--json' '--config') ;;
-        'response show') found=('--help' '--json' '--config') ;;
-        'response test') found=('--help' '--json' '--config' '--code' '--status' '--source' '--pool' '--domain' '--site') ;;
-        'rewrite') found=('add:rewrite messages with matching addresses; replaces any rule with the same conditions' 'list:list all active rewrite rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'test:show how a message would be rewritten; exits with 1 if no rule applies') ;;
-        'rewrite add') found=('--help' '--json' '--config' '--position' '--kind' '--recipient' '--envelope' '--tag' '--new-recipient' '--new-envelope' '--set' '--add-tag' '--remove-tag' '--last' '--reason' '--expires' '--for') ;;
-        'rewrite list') found=('--help' '--json' '--config') ;;
-        'rewrite remove') found=('--help' '--json' '--config') ;;
-        'rewrite show') found=('--help' '--json' '--config') ;;
-        'rewrite test') found=('--help' '--json' '--config' '--envelope' '--tag') ;;
-        'route') found=('add:add a named route to smarthosts, MX hosts or an LMTP server; replaces a route with that name' 'list:list all active route rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'test:show the named route that a message would take; exits with 1 if none matches' 'providers:list the presets for smarthosts and mailbox providers') ;;
-        'route add') found=('--help' '--json' '--config' '--direct' '--lmtp' '--domain' '--site' '--sender' '--tag' '--provider' '--security' '--username' '--password-file' '--oauth2-tenant' '--oauth2-client-id' '--oauth2-client-secret-file' '--oauth2-refresh-token-file' '--oauth2-token-url' '--oauth2-scope' '--oauth2-token-file' '--allow-plaintext-auth' '--replace-sender' '--signed-return-path' '--fallback' '--reason' '--expires' '--for') ;;
-        'route list') found=('--help' '--json' '--config') ;;
-        'route remove') found=('--help' '--json' '--config') ;;
-        'route show') found=('--help' '--json' '--config') ;;
-        'route test') found=('--help' '--json' '--config' '--domain' '--site' '--sender' '--tag') ;;
-        'route providers') found=('--help' '--json' '--config') ;;
-        'sender') found=('add:set the allowed senders and quota of an SMTP AUTH user or API token; replaces any existing rule' 'list:list all active sender rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'test:show whether a user or token may send as these addresses; exits with 1 if one is not allowed' 'usage:show quota usage\: the number of recipients that each user and token has sent mail to') ;;
-        'sender add') found=('--help' '--json' '--config' '--user' '--token' '--allow' '--per-hour' '--per-day' '--allow-property' '--reason' '--expires' '--for') ;;
-        'sender list') found=('--help' '--json' '--config') ;;
-        'sender remove') found=('--help' '--json' '--config') ;;
-        'sender show') found=('--help' '--json' '--config') ;;
-        'sender test') found=('--help' '--json' '--config' '--user' '--token') ;;
-        'sender usage') found=('--help' '--json' '--config') ;;
-        'source') found=('set:set the EHLO name and the proxy of a source IP; without --proxy, its proxy is kept' 'list:list all active source rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'forget:stop holding mail for a source IP that has left the cluster; exits with 1 if it is unknown or in use') ;;
-        'source set') found=('--help' '--json' '--config' '--proxy' '--username' '--password-file') ;;
-        'source list') found=('--help' '--json' '--config') ;;
-        'source remove') found=('--help' '--json' '--config') ;;
-        'source forget') found=('--help' '--json' '--config') ;;
-        'tls') found=('add:set the TLS level for a destination; replaces any rule for the same destination' 'list:list all active tls rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'test:show the TLS level for a destination; exits with 1 if no rule matches') ;;
-        'tls add') found=('--help' '--json' '--config' '--domain' '--site' '--reason' '--expires' '--for') ;;
-        'tls list') found=('--help' '--json' '--config') ;;
-        'tls remove') found=('--help' '--json' '--config') ;;
-        'tls show') found=('--help' '--json' '--config') ;;
-        'tls test') found=('--help' '--json' '--config' '--domain' '--site') ;;
-        'token') found=('add:register an existing API token by its digest; replaces any token with the same name' 'list:list all active token rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'make:generate an API token and print it once; replaces any token with the same name') ;;
-        'token add') found=('--help' '--json' '--config' '--scope' '--sha256' '--reason' '--expires' '--for') ;;
-        'token list') found=('--help' '--json' '--config') ;;
-        'token remove') found=('--help' '--json' '--config') ;;
-        'token show') found=('--help' '--json' '--config') ;;
-        'token make') found=('--help' '--json' '--config' '--reason' '--expires' '--for' '--scope') ;;
-        'warm-up') found=('add:gradually raise the daily volume of a new source IP, or of each IP in a pool' 'list:list all active warm-up rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found') ;;
-        'warm-up add') found=('--help' '--json' '--config' '--source' '--pool' '--domain' '--site' '--starts' '--steps' '--first' '--growth' '--to' '--then-unlimited' '--reason' '--expires' '--for') ;;
-        'warm-up list') found=('--help' '--json' '--config') ;;
-        'warm-up remove') found=('--help' '--json' '--config') ;;
-        'warm-up show') found=('--help' '--json' '--config') ;;
-        'resume') found=('--help' '--json' '--config' '--source' '--pool' '--domain' '--site' '--tag' '--sender-domain' '--route' '--all') ;;
-        'suppress') found=('add:stop sending to these recipients; replaces existing entries for them' 'remove:remove suppressions; exits with 1 if an entry is not found' 'list:list active suppressions, sorted by pattern' 'show:show the suppressions that match an address; exits with 1 if there are none' 'import:import suppressions from a file; invalid lines are reported and skipped, with exit status 65' 'export:export all suppressions in the import format') ;;
-        'suppress add') found=('--help' '--json' '--config' '--sender-domain' '--tag' '--reason' '--expires' '--for') ;;
-        'suppress remove') found=('--help' '--json' '--config' '--sender-domain' '--tag') ;;
-        'suppress list') found=('--help' '--json' '--config' '--limit') ;;
-        'suppress show') found=('--help' '--json' '--config') ;;
-        'suppress import') found=('--help' '--json' '--config' '--encoding' '--reason' '--expires' '--for') ;;
-        'suppress export') found=('--help' '--json' '--config') ;;
-        'help') found=('--help') ;;
-        'completion') found=('bash' 'zsh' 'fish') ;;
-        'version') found=('--help') ;;
-        *) return 1 ;;
-    esac
+# AUTOMATICALLY GENERATED by https://github.com/tqdm/shtab
+# Usage:
+# 1) Copy this to a file named _mtaq (e.g. ~/.local/share/zsh_completion/_mtaq).
+# 2) Add the following line to your .zshrc:
+#    fpath=(~/.local/share/zsh_completion $fpath)
+# See also: https://github.com/zsh-users/zsh-completions/blob/master/zsh-completions-howto.org
+
+
+_shtab_mtaq_commands() {
+  local _commands=(
+    block:'block client IPs and networks'
+    cancel:'cancel queued messages, by ID or by search'
+    check-auth:'test an SMTP AUTH login; exits with 0 if accepted, 77 if rejected, 75 if the backend is down'
+    check-domain:'check a sending domain'"'"'s SPF, DKIM, DMARC and other DNS records; exits with 1 if a check fails'
+    check-message:'run the inbound checks (SPF, DKIM, DMARC, spam) on a message file'
+    completion:'print a completion script for bash, zsh or fish'
+    config:'check, show and document the configuration'
+    console:'run only the web console'
+    deliver:'run only outbound delivery'
+    dkim:'manage DKIM signing keys'
+    dns-override:'override the MX hosts of a domain'
+    doctor:'diagnose this installation and suggest fixes; exits with 1 if a check fails'
+    flood:'back off when a server sends a matching reply'
+    flush:'retry deferred messages now; throttles and pauses still apply'
+    force-error:'fail or defer mail to given recipients without sending it'
+    health:'check that the running instance is ready (requires metrics-port); exits with 69 if it is not'
+    help:'list all commands, or show help for one, as in `mtaq help pool add`'
+    init:'create an initial configuration, a systemd unit and directories; never overwrites files'
+    inject:'submit JSON messages to the outbox'
+    local:'manage local recipient addresses'
+    pause:'pause delivery'
+    pool:'manage pools of source IPs'
+    queue:'list, inspect, move, purge, export and import queued messages'
+    receive:'run only the inbound SMTP server'
+    reload:'reload the configuration of the running instance'
+    render:'render a templated message as an .eml file without sending it'
+    requeue:'move dead letters back to the outbox, or to the script that rejected them'
+    resend:'resend delivered or failed messages, if their content was retained'
+    response:'override how SMTP replies are handled'
+    resume:'resume paused delivery, by pause ID or conditions; exits with 1 if no pause matches'
+    rewrite:'rewrite addresses, tags and properties before delivery'
+    route:'send selected mail through named smarthosts, directly, or to an LMTP server'
+    run:'receive and deliver mail until stopped'
+    send:'submit a message from standard input (sendmail-compatible)'
+    sender:'set allowed senders and quotas for SMTP AUTH users and API tokens'
+    show:'show current queues, destination sites and connections'
+    sink:'run a test SMTP server that accepts all mail and can simulate failures'
+    source:'set the EHLO names and SOCKS5 proxies of source IPs'
+    status:'show whether mtaq is ready and list any problems; exits with 69 if it is not ready'
+    store:'check, clean up and read the message store'
+    suppress:'manage the suppression list'
+    tail:'follow message events live, optionally filtered'
+    throttle:'limit delivery rates and connections'
+    tls:'set the outbound TLS level for a domain or site'
+    token:'manage API tokens'
+    trace:'show the full history of a message; exits with 1 if it is not found'
+    version:'print the versions of mtaq, Python and the event loop'
+    warm-up:'warm up new source IPs with daily sending caps'
+  )
+  _describe 'mtaq commands' _commands
 }
 
-_mtaq() {
-    local typed='' i
-    local -a found
-    [[ ${words[CURRENT-1]} == --config ]] && { _files; return }
-    for ((i = 2; i < CURRENT; i++)); do
-        case ${words[i]} in
-            --config) ((i++)) ;;
-            -*) ;;
-            *) _mtaq_words "${typed:+$typed }${words[i]}" && typed="${typed:+$typed }${words[i]}" ;;
-        esac
-    done
-    _mtaq_words "$typed"
-    if [[ ${found[1]} == -* && ${words[CURRENT]} != -* ]]; then
-        _files
-    else
-        _describe mtaq found
+_shtab_mtaq_block_commands() {
+  local _commands=(
+    add:'reject connections from these networks; replaces existing blocks for them'
+    list:'list all active block rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+  )
+  _describe 'mtaq block commands' _commands
+}
+
+_shtab_mtaq_config_commands() {
+  local _commands=(
+    check:'validate the configuration and report all errors; exits with 78 if there are any'
+    docs:'print the reference for all configuration keys'
+    example:'print an example configuration file with all keys'
+    show:'print the effective values and where each came from; passwords are masked'
+  )
+  _describe 'mtaq config commands' _commands
+}
+
+_shtab_mtaq_dkim_commands() {
+  local _commands=(
+    add:'import a DKIM private key; replaces any key with the same domain and selector'
+    generate:'generate a DKIM key, start signing with it, and print the DNS record to publish'
+    list:'list all active dkim rules'
+    record:'print the DNS record for a key; exits with 1 if the key is not found'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    reveal:'print a private key; exits with 1 if it is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+  )
+  _describe 'mtaq dkim commands' _commands
+}
+
+_shtab_mtaq_dns_override_commands() {
+  local _commands=(
+    add:'deliver mail for a domain to these hosts; replaces any override for the same domain'
+    list:'list all active dns-override rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+  )
+  _describe 'mtaq dns-override commands' _commands
+}
+
+_shtab_mtaq_flood_commands() {
+  local _commands=(
+    add:'pause or temporarily throttle delivery to a site when it sends a matching reply'
+    list:'list all active flood rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+    test:'list the patterns that match a reply (the first one applies); exits with 1 if none matches'
+  )
+  _describe 'mtaq flood commands' _commands
+}
+
+_shtab_mtaq_force_error_commands() {
+  local _commands=(
+    add:'fail or defer mail to these recipients with a fixed reply, without sending it'
+    list:'list all active force-error rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+  )
+  _describe 'mtaq force-error commands' _commands
+}
+
+_shtab_mtaq_local_commands() {
+  local _commands=(
+    add:'treat these addresses as local and accept mail for them'
+    list:'list all active local rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    test:'show whether addresses are local and which pattern matches; exits with 1 if one is not local'
+  )
+  _describe 'mtaq local commands' _commands
+}
+
+_shtab_mtaq_pause_commands() {
+  local _commands=(
+    add:'pause delivery of matching messages until the pause expires or is lifted with `mtaq resume`'
+    list:'list all active pause rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+  )
+  _describe 'mtaq pause commands' _commands
+}
+
+_shtab_mtaq_pool_commands() {
+  local _commands=(
+    add:'create an IP pool; replaces any pool with the same name'
+    list:'list all active pool rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+  )
+  _describe 'mtaq pool commands' _commands
+}
+
+_shtab_mtaq_queue_commands() {
+  local _commands=(
+    export:'write all messages in a queue as JSON Lines, without removing them'
+    import:'import exported messages from standard input, skipping duplicates'
+    list:'show the number of messages in each queue'
+    move:'move messages to another queue; delayed messages become due immediately'
+    peek:'show the oldest messages in a queue without removing them'
+    purge:'permanently delete messages from a queue, after confirmation'
+  )
+  _describe 'mtaq queue commands' _commands
+}
+
+_shtab_mtaq_response_commands() {
+  local _commands=(
+    add:'retry, fail or modify a message when a server sends a matching reply'
+    list:'list all active response rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+    test:'list the patterns that match a reply (the first one applies); exits with 1 if none matches'
+  )
+  _describe 'mtaq response commands' _commands
+}
+
+_shtab_mtaq_rewrite_commands() {
+  local _commands=(
+    add:'rewrite messages with matching addresses; replaces any rule with the same conditions'
+    list:'list all active rewrite rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+    test:'show how a message would be rewritten; exits with 1 if no rule applies'
+  )
+  _describe 'mtaq rewrite commands' _commands
+}
+
+_shtab_mtaq_route_commands() {
+  local _commands=(
+    add:'add a named route to smarthosts, MX hosts or an LMTP server; replaces a route with that name'
+    list:'list all active route rules'
+    providers:'list the presets for smarthosts and mailbox providers'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+    test:'show the named route that a message would take; exits with 1 if none matches'
+  )
+  _describe 'mtaq route commands' _commands
+}
+
+_shtab_mtaq_sender_commands() {
+  local _commands=(
+    add:'set the allowed senders and quota of an SMTP AUTH user or API token; replaces any existing rule'
+    list:'list all active sender rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+    test:'show whether a user or token may send as these addresses; exits with 1 if one is not allowed'
+    usage:'show quota usage: the number of recipients that each user and token has sent mail to'
+  )
+  _describe 'mtaq sender commands' _commands
+}
+
+_shtab_mtaq_show_commands() {
+  local _commands=(
+    connections:'show open inbound and outbound connections'
+    queues:'show the number of messages in each queue and delay queue'
+    sites:'show the waiting messages, connections, rates and limits of each site'
+  )
+  _describe 'mtaq show commands' _commands
+}
+
+_shtab_mtaq_source_commands() {
+  local _commands=(
+    forget:'stop holding mail for a source IP that has left the cluster; exits with 1 if it is unknown or in use'
+    list:'list all active source rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    set:'set the EHLO name and the proxy of a source IP; without --proxy, its proxy is kept'
+  )
+  _describe 'mtaq source commands' _commands
+}
+
+_shtab_mtaq_store_commands() {
+  local _commands=(
+    check:'write, read and delete a test object, and count the stored objects'
+    get:'write the content stored under a key to standard output'
+    sweep:'delete old content that no queued message refers to (also runs daily)'
+  )
+  _describe 'mtaq store commands' _commands
+}
+
+_shtab_mtaq_suppress_commands() {
+  local _commands=(
+    add:'stop sending to these recipients; replaces existing entries for them'
+    export:'export all suppressions in the import format'
+    import:'import suppressions from a file; invalid lines are reported and skipped, with exit status 65'
+    list:'list active suppressions, sorted by pattern'
+    remove:'remove suppressions; exits with 1 if an entry is not found'
+    show:'show the suppressions that match an address; exits with 1 if there are none'
+  )
+  _describe 'mtaq suppress commands' _commands
+}
+
+_shtab_mtaq_throttle_commands() {
+  local _commands=(
+    add:'limit the rate and connection count for a destination; replaces any throttle with the same scope'
+    list:'list all active throttle rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+    test:'show the effective limits for a source IP and destination'
+  )
+  _describe 'mtaq throttle commands' _commands
+}
+
+_shtab_mtaq_tls_commands() {
+  local _commands=(
+    add:'set the TLS level for a destination; replaces any rule for the same destination'
+    list:'list all active tls rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+    test:'show the TLS level for a destination; exits with 1 if no rule matches'
+  )
+  _describe 'mtaq tls commands' _commands
+}
+
+_shtab_mtaq_token_commands() {
+  local _commands=(
+    add:'register an existing API token by its digest; replaces any token with the same name'
+    list:'list all active token rules'
+    make:'generate an API token and print it once; replaces any token with the same name'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+  )
+  _describe 'mtaq token commands' _commands
+}
+
+_shtab_mtaq_warm_up_commands() {
+  local _commands=(
+    add:'gradually raise the daily volume of a new source IP, or of each IP in a pool'
+    list:'list all active warm-up rules'
+    remove:'remove one or more rules; exits with 1 if a rule is not found'
+    show:'show all fields of a rule; exits with 1 if the rule is not found'
+  )
+  _describe 'mtaq warm-up commands' _commands
+}
+
+_shtab_mtaq_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "(- : *)--version[show program\'s version number and exit]"
+  "--config=[configuration file]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_defaults_added=0
+
+_shtab_mtaq_block_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_block_defaults_added=0
+
+_shtab_mtaq_block_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+  "(*):an IP address, or a CIDR network such as 192.0.2.0\/24:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_block_add_defaults_added=0
+
+_shtab_mtaq_block_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_block_list_defaults_added=0
+
+_shtab_mtaq_block_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):an IP address, or a CIDR network such as 192.0.2.0\/24:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_block_remove_defaults_added=0
+
+_shtab_mtaq_cancel_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "*--id[the ID of a message to cancel\; may be repeated]:ID:"
+  "--bounce[send a bounce for each message]"
+  "--dry-run[count the messages without cancelling them]"
+  "--yes[cancel the matching messages without confirmation]"
+  "(*)::search terms in the syntax of \`mtaq trace\`, such as tag\:spring:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_cancel_defaults_added=0
+
+_shtab_mtaq_check_auth_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--port[use this port\'s smtp-auth backends instead of the global ones]:N:"
+  "--password-stdin[read the password from standard input]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the username\; you are prompted for the password:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_check_auth_defaults_added=0
+
+_shtab_mtaq_check_domain_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "*--ip[source IP to check\; may be repeated\; default\: all configured source IPs, including pools]:IP:"
+  "*--selector[DKIM selector to check in addition to the stored keys\; may be repeated]:NAME:"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the sending domain:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_check_domain_defaults_added=0
+
+_shtab_mtaq_check_message_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--ip[the client\'s IP address]:IP:"
+  "--helo[the client\'s HELO name]:NAME:"
+  "--from[the envelope sender\; \<\> for the null sender]:ADDRESS:"
+  "--port[use the settings of this port]:N:"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the message file, or - for standard input:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_check_message_defaults_added=0
+
+_shtab_mtaq_completion_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  ":bash, zsh, fish:(bash zsh fish)"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_completion_defaults_added=0
+
+_shtab_mtaq_config_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_config_defaults_added=0
+
+_shtab_mtaq_config_check_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--smtp-port=[smtp-port]:smtp-port:"
+  "--smtp-secure-port=[smtp-secure-port]:smtp-secure-port:"
+  "--smtp-connections=[smtp-connections]:smtp-connections:"
+  "--smtp-connections-in=[smtp-connections-in]:smtp-connections-in:"
+  "--smtp-connections-out=[smtp-connections-out]:smtp-connections-out:"
+  "--smtp-connections-wait=[smtp-connections-wait]:smtp-connections-wait:"
+  "--smtp-memory=[smtp-memory]:smtp-memory:"
+  "--smtp-ip=[smtp-ip]:smtp-ip:"
+  "--smtp-hostname=[smtp-hostname]:smtp-hostname:"
+  "--smtp-range=[smtp-range]:smtp-range:"
+  "--smtp-proxy=[smtp-proxy]:smtp-proxy:"
+  "--smtp-connections-per-ip=[smtp-connections-per-ip]:smtp-connections-per-ip:"
+  "--smtp-rate-per-ip=[smtp-rate-per-ip]:smtp-rate-per-ip:"
+  "--smtp-certificate=[smtp-certificate]:smtp-certificate:"
+  "--smtp-key=[smtp-key]:smtp-key:"
+  "--smtp-ciphers=[smtp-ciphers]:smtp-ciphers:"
+  "--smtp-tls-min=[smtp-tls-min]:smtp-tls-min:"
+  "--smtp-tls-client-ca=[smtp-tls-client-ca]:smtp-tls-client-ca:"
+  "--smtp-auth=[smtp-auth]:smtp-auth:"
+  "--smtp-auth-plaintext-range=[smtp-auth-plaintext-range]:smtp-auth-plaintext-range:"
+  "--smtp-auth-failures=[smtp-auth-failures]:smtp-auth-failures:"
+  "--smtp-auth-required=[smtp-auth-required]:smtp-auth-required:"
+  "--smtp-enabled=[smtp-enabled]:smtp-enabled:"
+  "--smtp-relay=[smtp-relay]:smtp-relay:"
+  "--smtp-validate-address=[smtp-validate-address]:smtp-validate-address:"
+  "--smtp-repair=[smtp-repair]:smtp-repair:"
+  "--smtp-sender-domain=[smtp-sender-domain]:smtp-sender-domain:"
+  "--smtp-recipient-domain=[smtp-recipient-domain]:smtp-recipient-domain:"
+  "--smtp-recipient-delimiter=[smtp-recipient-delimiter]:smtp-recipient-delimiter:"
+  "--smtp-probe-senders=[smtp-probe-senders]:smtp-probe-senders:"
+  "--smtp-maxsize=[smtp-maxsize]:smtp-maxsize:"
+  "--smtp-max-recipients=[smtp-max-recipients]:smtp-max-recipients:"
+  "--smtp-protection=[smtp-protection]:smtp-protection:"
+  "--smtp-timeout=[smtp-timeout]:smtp-timeout:"
+  "--smtp-session-timeout=[smtp-session-timeout]:smtp-session-timeout:"
+  "--smtp-greeting-delay=[smtp-greeting-delay]:smtp-greeting-delay:"
+  "--smtp-max-hops=[smtp-max-hops]:smtp-max-hops:"
+  "--smtp-tags=[smtp-tags]:smtp-tags:"
+  "--smtp-archive=[smtp-archive]:smtp-archive:"
+  "--smtp-extract=[smtp-extract]:smtp-extract:"
+  "--smtp-extract-range=[smtp-extract-range]:smtp-extract-range:"
+  "--smtp-parse=[smtp-parse]:smtp-parse:"
+  "--smtp-check=[smtp-check]:smtp-check:"
+  "--smtp-check-reject=[smtp-check-reject]:smtp-check-reject:"
+  "--smtp-check-exempt-range=[smtp-check-exempt-range]:smtp-check-exempt-range:"
+  "--smtp-auth-results=[smtp-auth-results]:smtp-auth-results:"
+  "--smtp-received-spf=[smtp-received-spf]:smtp-received-spf:"
+  "--smtp-authserv-id=[smtp-authserv-id]:smtp-authserv-id:"
+  "--spamassassin-host=[spamassassin-host]:spamassassin-host:"
+  "--spamassassin-port=[spamassassin-port]:spamassassin-port:"
+  "--rspamd-address=[rspamd-address]:rspamd-address:"
+  "--smtp-hook=[smtp-hook]:smtp-hook:"
+  "--smtp-pipeline=[smtp-pipeline]:smtp-pipeline:"
+  "--smtp-hook-timeout=[smtp-hook-timeout]:smtp-hook-timeout:"
+  "--smtp-mappable-ips=[smtp-mappable-ips]:smtp-mappable-ips:"
+  "--smtp-unmappable-ips=[smtp-unmappable-ips]:smtp-unmappable-ips:"
+  "--dsn-advertise=[dsn-advertise]:dsn-advertise:"
+  "--spool-directory=[spool-directory]:spool-directory:"
+  "--spool-fail-directory=[spool-fail-directory]:spool-fail-directory:"
+  "--spool-delay=[spool-delay]:spool-delay:"
+  "--spool-remove=[spool-remove]:spool-remove:"
+  "--spool-extract=[spool-extract]:spool-extract:"
+  "--rabbitmq-address=[rabbitmq-address]:rabbitmq-address:"
+  "--rabbitmq-verify=[rabbitmq-verify]:rabbitmq-verify:"
+  "--rabbitmq-management=[rabbitmq-management]:rabbitmq-management:"
+  "--rabbitmq-outbox=[rabbitmq-outbox]:rabbitmq-outbox:"
+  "--rabbitmq-inbox=[rabbitmq-inbox]:rabbitmq-inbox:"
+  "--rabbitmq-local=[rabbitmq-local]:rabbitmq-local:"
+  "--rabbitmq-reports=[rabbitmq-reports]:rabbitmq-reports:"
+  "--rabbitmq-refused=[rabbitmq-refused]:rabbitmq-refused:"
+  "--rabbitmq-results=[rabbitmq-results]:rabbitmq-results:"
+  "--rabbitmq-success=[rabbitmq-success]:rabbitmq-success:"
+  "--rabbitmq-failure=[rabbitmq-failure]:rabbitmq-failure:"
+  "--rabbitmq-retry=[rabbitmq-retry]:rabbitmq-retry:"
+  "--rabbitmq-feedback=[rabbitmq-feedback]:rabbitmq-feedback:"
+  "--rabbitmq-dsn=[rabbitmq-dsn]:rabbitmq-dsn:"
+  "--rabbitmq-tls-reports=[rabbitmq-tls-reports]:rabbitmq-tls-reports:"
+  "--rabbitmq-dead=[rabbitmq-dead]:rabbitmq-dead:"
+  "--rabbitmq-exchange=[rabbitmq-exchange]:rabbitmq-exchange:"
+  "--rabbitmq-declare=[rabbitmq-declare]:rabbitmq-declare:"
+  "--rabbitmq-type=[rabbitmq-type]:rabbitmq-type:"
+  "--rabbitmq-durable=[rabbitmq-durable]:rabbitmq-durable:"
+  "--rabbitmq-persistent=[rabbitmq-persistent]:rabbitmq-persistent:"
+  "--rabbitmq-maxpriority=[rabbitmq-maxpriority]:rabbitmq-maxpriority:"
+  "--rabbitmq-encoding=[rabbitmq-encoding]:rabbitmq-encoding:"
+  "--rabbitmq-qos=[rabbitmq-qos]:rabbitmq-qos:"
+  "--rabbitmq-throttle=[rabbitmq-throttle]:rabbitmq-throttle:"
+  "--rabbitmq-maxsize=[rabbitmq-maxsize]:rabbitmq-maxsize:"
+  "--rabbitmq-heartbeat=[rabbitmq-heartbeat]:rabbitmq-heartbeat:"
+  "--storage-address=[storage-address]:storage-address:"
+  "--storage-policy=[storage-policy]:storage-policy:"
+  "--storage-threshold=[storage-threshold]:storage-threshold:"
+  "--storage-total-threshold=[storage-total-threshold]:storage-total-threshold:"
+  "--storage-ttl=[storage-ttl]:storage-ttl:"
+  "--storage-queues=[storage-queues]:storage-queues:"
+  "--storage-timeout=[storage-timeout]:storage-timeout:"
+  "--storage-reschedule=[storage-reschedule]:storage-reschedule:"
+  "--storage-threads=[storage-threads]:storage-threads:"
+  "--smtp-default-ips=[smtp-default-ips]:smtp-default-ips:"
+  "--smtp-sink-address=[smtp-sink-address]:smtp-sink-address:"
+  "--smtp-sink-port=[smtp-sink-port]:smtp-sink-port:"
+  "--smarthost=[smarthost]:smarthost:"
+  "--smarthost-provider=[smarthost-provider]:smarthost-provider:"
+  "--smarthost-port=[smarthost-port]:smarthost-port:"
+  "--smarthost-username=[smarthost-username]:smarthost-username:"
+  "--smarthost-password=[smarthost-password]:smarthost-password:"
+  "--smarthost-oauth2-tenant=[smarthost-oauth2-tenant]:smarthost-oauth2-tenant:"
+  "--smarthost-oauth2-client-id=[smarthost-oauth2-client-id]:smarthost-oauth2-client-id:"
+  "--smarthost-oauth2-client-secret=[smarthost-oauth2-client-secret]:smarthost-oauth2-client-secret:"
+  "--smarthost-oauth2-refresh-token=[smarthost-oauth2-refresh-token]:smarthost-oauth2-refresh-token:"
+  "--smarthost-oauth2-token-url=[smarthost-oauth2-token-url]:smarthost-oauth2-token-url:"
+  "--smarthost-oauth2-scope=[smarthost-oauth2-scope]:smarthost-oauth2-scope:"
+  "--smarthost-oauth2-token-file=[smarthost-oauth2-token-file]:smarthost-oauth2-token-file:"
+  "--smarthost-allow-plaintext-auth=[smarthost-allow-plaintext-auth]:smarthost-allow-plaintext-auth:"
+  "--smarthost-replace-sender=[smarthost-replace-sender]:smarthost-replace-sender:"
+  "--smarthost-signed-return-path=[smarthost-signed-return-path]:smarthost-signed-return-path:"
+  "--smarthost-fallback=[smarthost-fallback]:smarthost-fallback:"
+  "--smarthost-security=[smarthost-security]:smarthost-security:"
+  "--delivery-port=[delivery-port]:delivery-port:"
+  "--delivery-secure-port=[delivery-secure-port]:delivery-secure-port:"
+  "--delivery-convert-8bit=[delivery-convert-8bit]:delivery-convert-8bit:"
+  "--delivery-security=[delivery-security]:delivery-security:"
+  "--delivery-tls-policies=[delivery-tls-policies]:delivery-tls-policies:"
+  "--tls-report-from=[tls-report-from]:tls-report-from:"
+  "--max-delivertime=[max-delivertime]:max-delivertime:"
+  "--max-attempts=[max-attempts]:max-attempts:"
+  "--retry-interval=[retry-interval]:retry-interval:"
+  "--retry-jitter=[retry-jitter]:retry-jitter:"
+  "--validate-envelope=[validate-envelope]:validate-envelope:"
+  "--validate-recipient=[validate-recipient]:validate-recipient:"
+  "--dsn-notify=[dsn-notify]:dsn-notify:"
+  "--dsn-ret=[dsn-ret]:dsn-ret:"
+  "--dsn-from=[dsn-from]:dsn-from:"
+  "--dsn-untrusted=[dsn-untrusted]:dsn-untrusted:"
+  "--dsn-delay-after=[dsn-delay-after]:dsn-delay-after:"
+  "--idempotency-ttl=[idempotency-ttl]:idempotency-ttl:"
+  "--delivery-connections-per-site=[delivery-connections-per-site]:delivery-connections-per-site:"
+  "--delivery-messages-per-connection=[delivery-messages-per-connection]:delivery-messages-per-connection:"
+  "--delivery-max-recipients=[delivery-max-recipients]:delivery-max-recipients:"
+  "--delivery-idle=[delivery-idle]:delivery-idle:"
+  "--delivery-timeouts=[delivery-timeouts]:delivery-timeouts:"
+  "--delivery-attempt-timeout=[delivery-attempt-timeout]:delivery-attempt-timeout:"
+  "--delivery-allow-private=[delivery-allow-private]:delivery-allow-private:"
+  "--feedback-address=[feedback-address]:feedback-address:"
+  "--feedback-suppress=[feedback-suppress]:feedback-suppress:"
+  "--feedback-age=[feedback-age]:feedback-age:"
+  "--unsubscribe-url=[unsubscribe-url]:unsubscribe-url:"
+  "--unsubscribe-port=[unsubscribe-port]:unsubscribe-port:"
+  "--dns-nameserver=[dns-nameserver]:dns-nameserver:"
+  "--dns-min-ttl=[dns-min-ttl]:dns-min-ttl:"
+  "--dns-timeout=[dns-timeout]:dns-timeout:"
+  "--dns-interval=[dns-interval]:dns-interval:"
+  "--dns-attempts=[dns-attempts]:dns-attempts:"
+  "--dns-capacity=[dns-capacity]:dns-capacity:"
+  "--dns-rotate=[dns-rotate]:dns-rotate:"
+  "--dns-trust-ad=[dns-trust-ad]:dns-trust-ad:"
+  "--database-address=[database-address]:database-address:"
+  "--database-ttl=[database-ttl]:database-ttl:"
+  "--cluster-exchange=[cluster-exchange]:cluster-exchange:"
+  "--data-directory=[data-directory]:data-directory:"
+  "--run-directory=[run-directory]:run-directory:"
+  "--user=[user]:user:"
+  "--server-id=[server-id]:server-id:"
+  "--smtp-threads=[smtp-threads]:smtp-threads:"
+  "--metrics-port=[metrics-port]:metrics-port:"
+  "--application-log=[application-log]:application-log:"
+  "--log-format=[log-format]:log-format:"
+  "--log-level=[log-level]:log-level:"
+  "--history-size=[history-size]:history-size:"
+  "--history-age=[history-age]:history-age:"
+  "--history-dialogues=[history-dialogues]:history-dialogues:"
+  "--history-subjects=[history-subjects]:history-subjects:"
+  "--traces-endpoint=[traces-endpoint]:traces-endpoint:"
+  "--traces-percent=[traces-percent]:traces-percent:"
+  "--www-port=[www-port]:www-port:"
+  "--www-secure-port=[www-secure-port]:www-secure-port:"
+  "--www-ip=[www-ip]:www-ip:"
+  "--www-url=[www-url]:www-url:"
+  "--www-proxies=[www-proxies]:www-proxies:"
+  "--www-auth=[www-auth]:www-auth:"
+  "--www-roles=[www-roles]:www-roles:"
+  "--www-inject-queue=[www-inject-queue]:www-inject-queue:"
+  "--www-certificate=[www-certificate]:www-certificate:"
+  "--www-private-key=[www-private-key]:www-private-key:"
+  "--www-ciphers=[www-ciphers]:www-ciphers:"
+  "--smtp-sink-directory=[smtp-sink-directory]:smtp-sink-directory:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_config_check_defaults_added=0
+
+_shtab_mtaq_config_docs_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_config_docs_defaults_added=0
+
+_shtab_mtaq_config_example_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_config_example_defaults_added=0
+
+_shtab_mtaq_config_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--smtp-port=[smtp-port]:smtp-port:"
+  "--smtp-secure-port=[smtp-secure-port]:smtp-secure-port:"
+  "--smtp-connections=[smtp-connections]:smtp-connections:"
+  "--smtp-connections-in=[smtp-connections-in]:smtp-connections-in:"
+  "--smtp-connections-out=[smtp-connections-out]:smtp-connections-out:"
+  "--smtp-connections-wait=[smtp-connections-wait]:smtp-connections-wait:"
+  "--smtp-memory=[smtp-memory]:smtp-memory:"
+  "--smtp-ip=[smtp-ip]:smtp-ip:"
+  "--smtp-hostname=[smtp-hostname]:smtp-hostname:"
+  "--smtp-range=[smtp-range]:smtp-range:"
+  "--smtp-proxy=[smtp-proxy]:smtp-proxy:"
+  "--smtp-connections-per-ip=[smtp-connections-per-ip]:smtp-connections-per-ip:"
+  "--smtp-rate-per-ip=[smtp-rate-per-ip]:smtp-rate-per-ip:"
+  "--smtp-certificate=[smtp-certificate]:smtp-certificate:"
+  "--smtp-key=[smtp-key]:smtp-key:"
+  "--smtp-ciphers=[smtp-ciphers]:smtp-ciphers:"
+  "--smtp-tls-min=[smtp-tls-min]:smtp-tls-min:"
+  "--smtp-tls-client-ca=[smtp-tls-client-ca]:smtp-tls-client-ca:"
+  "--smtp-auth=[smtp-auth]:smtp-auth:"
+  "--smtp-auth-plaintext-range=[smtp-auth-plaintext-range]:smtp-auth-plaintext-range:"
+  "--smtp-auth-failures=[smtp-auth-failures]:smtp-auth-failures:"
+  "--smtp-auth-required=[smtp-auth-required]:smtp-auth-required:"
+  "--smtp-enabled=[smtp-enabled]:smtp-enabled:"
+  "--smtp-relay=[smtp-relay]:smtp-relay:"
+  "--smtp-validate-address=[smtp-validate-address]:smtp-validate-address:"
+  "--smtp-repair=[smtp-repair]:smtp-repair:"
+  "--smtp-sender-domain=[smtp-sender-domain]:smtp-sender-domain:"
+  "--smtp-recipient-domain=[smtp-recipient-domain]:smtp-recipient-domain:"
+  "--smtp-recipient-delimiter=[smtp-recipient-delimiter]:smtp-recipient-delimiter:"
+  "--smtp-probe-senders=[smtp-probe-senders]:smtp-probe-senders:"
+  "--smtp-maxsize=[smtp-maxsize]:smtp-maxsize:"
+  "--smtp-max-recipients=[smtp-max-recipients]:smtp-max-recipients:"
+  "--smtp-protection=[smtp-protection]:smtp-protection:"
+  "--smtp-timeout=[smtp-timeout]:smtp-timeout:"
+  "--smtp-session-timeout=[smtp-session-timeout]:smtp-session-timeout:"
+  "--smtp-greeting-delay=[smtp-greeting-delay]:smtp-greeting-delay:"
+  "--smtp-max-hops=[smtp-max-hops]:smtp-max-hops:"
+  "--smtp-tags=[smtp-tags]:smtp-tags:"
+  "--smtp-archive=[smtp-archive]:smtp-archive:"
+  "--smtp-extract=[smtp-extract]:smtp-extract:"
+  "--smtp-extract-range=[smtp-extract-range]:smtp-extract-range:"
+  "--smtp-parse=[smtp-parse]:smtp-parse:"
+  "--smtp-check=[smtp-check]:smtp-check:"
+  "--smtp-check-reject=[smtp-check-reject]:smtp-check-reject:"
+  "--smtp-check-exempt-range=[smtp-check-exempt-range]:smtp-check-exempt-range:"
+  "--smtp-auth-results=[smtp-auth-results]:smtp-auth-results:"
+  "--smtp-received-spf=[smtp-received-spf]:smtp-received-spf:"
+  "--smtp-authserv-id=[smtp-authserv-id]:smtp-authserv-id:"
+  "--spamassassin-host=[spamassassin-host]:spamassassin-host:"
+  "--spamassassin-port=[spamassassin-port]:spamassassin-port:"
+  "--rspamd-address=[rspamd-address]:rspamd-address:"
+  "--smtp-hook=[smtp-hook]:smtp-hook:"
+  "--smtp-pipeline=[smtp-pipeline]:smtp-pipeline:"
+  "--smtp-hook-timeout=[smtp-hook-timeout]:smtp-hook-timeout:"
+  "--smtp-mappable-ips=[smtp-mappable-ips]:smtp-mappable-ips:"
+  "--smtp-unmappable-ips=[smtp-unmappable-ips]:smtp-unmappable-ips:"
+  "--dsn-advertise=[dsn-advertise]:dsn-advertise:"
+  "--spool-directory=[spool-directory]:spool-directory:"
+  "--spool-fail-directory=[spool-fail-directory]:spool-fail-directory:"
+  "--spool-delay=[spool-delay]:spool-delay:"
+  "--spool-remove=[spool-remove]:spool-remove:"
+  "--spool-extract=[spool-extract]:spool-extract:"
+  "--rabbitmq-address=[rabbitmq-address]:rabbitmq-address:"
+  "--rabbitmq-verify=[rabbitmq-verify]:rabbitmq-verify:"
+  "--rabbitmq-management=[rabbitmq-management]:rabbitmq-management:"
+  "--rabbitmq-outbox=[rabbitmq-outbox]:rabbitmq-outbox:"
+  "--rabbitmq-inbox=[rabbitmq-inbox]:rabbitmq-inbox:"
+  "--rabbitmq-local=[rabbitmq-local]:rabbitmq-local:"
+  "--rabbitmq-reports=[rabbitmq-reports]:rabbitmq-reports:"
+  "--rabbitmq-refused=[rabbitmq-refused]:rabbitmq-refused:"
+  "--rabbitmq-results=[rabbitmq-results]:rabbitmq-results:"
+  "--rabbitmq-success=[rabbitmq-success]:rabbitmq-success:"
+  "--rabbitmq-failure=[rabbitmq-failure]:rabbitmq-failure:"
+  "--rabbitmq-retry=[rabbitmq-retry]:rabbitmq-retry:"
+  "--rabbitmq-feedback=[rabbitmq-feedback]:rabbitmq-feedback:"
+  "--rabbitmq-dsn=[rabbitmq-dsn]:rabbitmq-dsn:"
+  "--rabbitmq-tls-reports=[rabbitmq-tls-reports]:rabbitmq-tls-reports:"
+  "--rabbitmq-dead=[rabbitmq-dead]:rabbitmq-dead:"
+  "--rabbitmq-exchange=[rabbitmq-exchange]:rabbitmq-exchange:"
+  "--rabbitmq-declare=[rabbitmq-declare]:rabbitmq-declare:"
+  "--rabbitmq-type=[rabbitmq-type]:rabbitmq-type:"
+  "--rabbitmq-durable=[rabbitmq-durable]:rabbitmq-durable:"
+  "--rabbitmq-persistent=[rabbitmq-persistent]:rabbitmq-persistent:"
+  "--rabbitmq-maxpriority=[rabbitmq-maxpriority]:rabbitmq-maxpriority:"
+  "--rabbitmq-encoding=[rabbitmq-encoding]:rabbitmq-encoding:"
+  "--rabbitmq-qos=[rabbitmq-qos]:rabbitmq-qos:"
+  "--rabbitmq-throttle=[rabbitmq-throttle]:rabbitmq-throttle:"
+  "--rabbitmq-maxsize=[rabbitmq-maxsize]:rabbitmq-maxsize:"
+  "--rabbitmq-heartbeat=[rabbitmq-heartbeat]:rabbitmq-heartbeat:"
+  "--storage-address=[storage-address]:storage-address:"
+  "--storage-policy=[storage-policy]:storage-policy:"
+  "--storage-threshold=[storage-threshold]:storage-threshold:"
+  "--storage-total-threshold=[storage-total-threshold]:storage-total-threshold:"
+  "--storage-ttl=[storage-ttl]:storage-ttl:"
+  "--storage-queues=[storage-queues]:storage-queues:"
+  "--storage-timeout=[storage-timeout]:storage-timeout:"
+  "--storage-reschedule=[storage-reschedule]:storage-reschedule:"
+  "--storage-threads=[storage-threads]:storage-threads:"
+  "--smtp-default-ips=[smtp-default-ips]:smtp-default-ips:"
+  "--smtp-sink-address=[smtp-sink-address]:smtp-sink-address:"
+  "--smtp-sink-port=[smtp-sink-port]:smtp-sink-port:"
+  "--smarthost=[smarthost]:smarthost:"
+  "--smarthost-provider=[smarthost-provider]:smarthost-provider:"
+  "--smarthost-port=[smarthost-port]:smarthost-port:"
+  "--smarthost-username=[smarthost-username]:smarthost-username:"
+  "--smarthost-password=[smarthost-password]:smarthost-password:"
+  "--smarthost-oauth2-tenant=[smarthost-oauth2-tenant]:smarthost-oauth2-tenant:"
+  "--smarthost-oauth2-client-id=[smarthost-oauth2-client-id]:smarthost-oauth2-client-id:"
+  "--smarthost-oauth2-client-secret=[smarthost-oauth2-client-secret]:smarthost-oauth2-client-secret:"
+  "--smarthost-oauth2-refresh-token=[smarthost-oauth2-refresh-token]:smarthost-oauth2-refresh-token:"
+  "--smarthost-oauth2-token-url=[smarthost-oauth2-token-url]:smarthost-oauth2-token-url:"
+  "--smarthost-oauth2-scope=[smarthost-oauth2-scope]:smarthost-oauth2-scope:"
+  "--smarthost-oauth2-token-file=[smarthost-oauth2-token-file]:smarthost-oauth2-token-file:"
+  "--smarthost-allow-plaintext-auth=[smarthost-allow-plaintext-auth]:smarthost-allow-plaintext-auth:"
+  "--smarthost-replace-sender=[smarthost-replace-sender]:smarthost-replace-sender:"
+  "--smarthost-signed-return-path=[smarthost-signed-return-path]:smarthost-signed-return-path:"
+  "--smarthost-fallback=[smarthost-fallback]:smarthost-fallback:"
+  "--smarthost-security=[smarthost-security]:smarthost-security:"
+  "--delivery-port=[delivery-port]:delivery-port:"
+  "--delivery-secure-port=[delivery-secure-port]:delivery-secure-port:"
+  "--delivery-convert-8bit=[delivery-convert-8bit]:delivery-convert-8bit:"
+  "--delivery-security=[delivery-security]:delivery-security:"
+  "--delivery-tls-policies=[delivery-tls-policies]:delivery-tls-policies:"
+  "--tls-report-from=[tls-report-from]:tls-report-from:"
+  "--max-delivertime=[max-delivertime]:max-delivertime:"
+  "--max-attempts=[max-attempts]:max-attempts:"
+  "--retry-interval=[retry-interval]:retry-interval:"
+  "--retry-jitter=[retry-jitter]:retry-jitter:"
+  "--validate-envelope=[validate-envelope]:validate-envelope:"
+  "--validate-recipient=[validate-recipient]:validate-recipient:"
+  "--dsn-notify=[dsn-notify]:dsn-notify:"
+  "--dsn-ret=[dsn-ret]:dsn-ret:"
+  "--dsn-from=[dsn-from]:dsn-from:"
+  "--dsn-untrusted=[dsn-untrusted]:dsn-untrusted:"
+  "--dsn-delay-after=[dsn-delay-after]:dsn-delay-after:"
+  "--idempotency-ttl=[idempotency-ttl]:idempotency-ttl:"
+  "--delivery-connections-per-site=[delivery-connections-per-site]:delivery-connections-per-site:"
+  "--delivery-messages-per-connection=[delivery-messages-per-connection]:delivery-messages-per-connection:"
+  "--delivery-max-recipients=[delivery-max-recipients]:delivery-max-recipients:"
+  "--delivery-idle=[delivery-idle]:delivery-idle:"
+  "--delivery-timeouts=[delivery-timeouts]:delivery-timeouts:"
+  "--delivery-attempt-timeout=[delivery-attempt-timeout]:delivery-attempt-timeout:"
+  "--delivery-allow-private=[delivery-allow-private]:delivery-allow-private:"
+  "--feedback-address=[feedback-address]:feedback-address:"
+  "--feedback-suppress=[feedback-suppress]:feedback-suppress:"
+  "--feedback-age=[feedback-age]:feedback-age:"
+  "--unsubscribe-url=[unsubscribe-url]:unsubscribe-url:"
+  "--unsubscribe-port=[unsubscribe-port]:unsubscribe-port:"
+  "--dns-nameserver=[dns-nameserver]:dns-nameserver:"
+  "--dns-min-ttl=[dns-min-ttl]:dns-min-ttl:"
+  "--dns-timeout=[dns-timeout]:dns-timeout:"
+  "--dns-interval=[dns-interval]:dns-interval:"
+  "--dns-attempts=[dns-attempts]:dns-attempts:"
+  "--dns-capacity=[dns-capacity]:dns-capacity:"
+  "--dns-rotate=[dns-rotate]:dns-rotate:"
+  "--dns-trust-ad=[dns-trust-ad]:dns-trust-ad:"
+  "--database-address=[database-address]:database-address:"
+  "--database-ttl=[database-ttl]:database-ttl:"
+  "--cluster-exchange=[cluster-exchange]:cluster-exchange:"
+  "--data-directory=[data-directory]:data-directory:"
+  "--run-directory=[run-directory]:run-directory:"
+  "--user=[user]:user:"
+  "--server-id=[server-id]:server-id:"
+  "--smtp-threads=[smtp-threads]:smtp-threads:"
+  "--metrics-port=[metrics-port]:metrics-port:"
+  "--application-log=[application-log]:application-log:"
+  "--log-format=[log-format]:log-format:"
+  "--log-level=[log-level]:log-level:"
+  "--history-size=[history-size]:history-size:"
+  "--history-age=[history-age]:history-age:"
+  "--history-dialogues=[history-dialogues]:history-dialogues:"
+  "--history-subjects=[history-subjects]:history-subjects:"
+  "--traces-endpoint=[traces-endpoint]:traces-endpoint:"
+  "--traces-percent=[traces-percent]:traces-percent:"
+  "--www-port=[www-port]:www-port:"
+  "--www-secure-port=[www-secure-port]:www-secure-port:"
+  "--www-ip=[www-ip]:www-ip:"
+  "--www-url=[www-url]:www-url:"
+  "--www-proxies=[www-proxies]:www-proxies:"
+  "--www-auth=[www-auth]:www-auth:"
+  "--www-roles=[www-roles]:www-roles:"
+  "--www-inject-queue=[www-inject-queue]:www-inject-queue:"
+  "--www-certificate=[www-certificate]:www-certificate:"
+  "--www-private-key=[www-private-key]:www-private-key:"
+  "--www-ciphers=[www-ciphers]:www-ciphers:"
+  "--smtp-sink-directory=[smtp-sink-directory]:smtp-sink-directory:"
+  "(*)::print only these keys:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_config_show_defaults_added=0
+
+_shtab_mtaq_console_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_console_defaults_added=0
+
+_shtab_mtaq_deliver_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--smtp-port=[smtp-port]:smtp-port:"
+  "--smtp-secure-port=[smtp-secure-port]:smtp-secure-port:"
+  "--smtp-connections=[smtp-connections]:smtp-connections:"
+  "--smtp-connections-in=[smtp-connections-in]:smtp-connections-in:"
+  "--smtp-connections-out=[smtp-connections-out]:smtp-connections-out:"
+  "--smtp-connections-wait=[smtp-connections-wait]:smtp-connections-wait:"
+  "--smtp-memory=[smtp-memory]:smtp-memory:"
+  "--smtp-ip=[smtp-ip]:smtp-ip:"
+  "--smtp-hostname=[smtp-hostname]:smtp-hostname:"
+  "--smtp-range=[smtp-range]:smtp-range:"
+  "--smtp-proxy=[smtp-proxy]:smtp-proxy:"
+  "--smtp-connections-per-ip=[smtp-connections-per-ip]:smtp-connections-per-ip:"
+  "--smtp-rate-per-ip=[smtp-rate-per-ip]:smtp-rate-per-ip:"
+  "--smtp-certificate=[smtp-certificate]:smtp-certificate:"
+  "--smtp-key=[smtp-key]:smtp-key:"
+  "--smtp-ciphers=[smtp-ciphers]:smtp-ciphers:"
+  "--smtp-tls-min=[smtp-tls-min]:smtp-tls-min:"
+  "--smtp-tls-client-ca=[smtp-tls-client-ca]:smtp-tls-client-ca:"
+  "--smtp-auth=[smtp-auth]:smtp-auth:"
+  "--smtp-auth-plaintext-range=[smtp-auth-plaintext-range]:smtp-auth-plaintext-range:"
+  "--smtp-auth-failures=[smtp-auth-failures]:smtp-auth-failures:"
+  "--smtp-auth-required=[smtp-auth-required]:smtp-auth-required:"
+  "--smtp-enabled=[smtp-enabled]:smtp-enabled:"
+  "--smtp-relay=[smtp-relay]:smtp-relay:"
+  "--smtp-validate-address=[smtp-validate-address]:smtp-validate-address:"
+  "--smtp-repair=[smtp-repair]:smtp-repair:"
+  "--smtp-sender-domain=[smtp-sender-domain]:smtp-sender-domain:"
+  "--smtp-recipient-domain=[smtp-recipient-domain]:smtp-recipient-domain:"
+  "--smtp-recipient-delimiter=[smtp-recipient-delimiter]:smtp-recipient-delimiter:"
+  "--smtp-probe-senders=[smtp-probe-senders]:smtp-probe-senders:"
+  "--smtp-maxsize=[smtp-maxsize]:smtp-maxsize:"
+  "--smtp-max-recipients=[smtp-max-recipients]:smtp-max-recipients:"
+  "--smtp-protection=[smtp-protection]:smtp-protection:"
+  "--smtp-timeout=[smtp-timeout]:smtp-timeout:"
+  "--smtp-session-timeout=[smtp-session-timeout]:smtp-session-timeout:"
+  "--smtp-greeting-delay=[smtp-greeting-delay]:smtp-greeting-delay:"
+  "--smtp-max-hops=[smtp-max-hops]:smtp-max-hops:"
+  "--smtp-tags=[smtp-tags]:smtp-tags:"
+  "--smtp-archive=[smtp-archive]:smtp-archive:"
+  "--smtp-extract=[smtp-extract]:smtp-extract:"
+  "--smtp-extract-range=[smtp-extract-range]:smtp-extract-range:"
+  "--smtp-parse=[smtp-parse]:smtp-parse:"
+  "--smtp-check=[smtp-check]:smtp-check:"
+  "--smtp-check-reject=[smtp-check-reject]:smtp-check-reject:"
+  "--smtp-check-exempt-range=[smtp-check-exempt-range]:smtp-check-exempt-range:"
+  "--smtp-auth-results=[smtp-auth-results]:smtp-auth-results:"
+  "--smtp-received-spf=[smtp-received-spf]:smtp-received-spf:"
+  "--smtp-authserv-id=[smtp-authserv-id]:smtp-authserv-id:"
+  "--spamassassin-host=[spamassassin-host]:spamassassin-host:"
+  "--spamassassin-port=[spamassassin-port]:spamassassin-port:"
+  "--rspamd-address=[rspamd-address]:rspamd-address:"
+  "--smtp-hook=[smtp-hook]:smtp-hook:"
+  "--smtp-pipeline=[smtp-pipeline]:smtp-pipeline:"
+  "--smtp-hook-timeout=[smtp-hook-timeout]:smtp-hook-timeout:"
+  "--smtp-mappable-ips=[smtp-mappable-ips]:smtp-mappable-ips:"
+  "--smtp-unmappable-ips=[smtp-unmappable-ips]:smtp-unmappable-ips:"
+  "--dsn-advertise=[dsn-advertise]:dsn-advertise:"
+  "--spool-directory=[spool-directory]:spool-directory:"
+  "--spool-fail-directory=[spool-fail-directory]:spool-fail-directory:"
+  "--spool-delay=[spool-delay]:spool-delay:"
+  "--spool-remove=[spool-remove]:spool-remove:"
+  "--spool-extract=[spool-extract]:spool-extract:"
+  "--rabbitmq-address=[rabbitmq-address]:rabbitmq-address:"
+  "--rabbitmq-verify=[rabbitmq-verify]:rabbitmq-verify:"
+  "--rabbitmq-management=[rabbitmq-management]:rabbitmq-management:"
+  "--rabbitmq-outbox=[rabbitmq-outbox]:rabbitmq-outbox:"
+  "--rabbitmq-inbox=[rabbitmq-inbox]:rabbitmq-inbox:"
+  "--rabbitmq-local=[rabbitmq-local]:rabbitmq-local:"
+  "--rabbitmq-reports=[rabbitmq-reports]:rabbitmq-reports:"
+  "--rabbitmq-refused=[rabbitmq-refused]:rabbitmq-refused:"
+  "--rabbitmq-results=[rabbitmq-results]:rabbitmq-results:"
+  "--rabbitmq-success=[rabbitmq-success]:rabbitmq-success:"
+  "--rabbitmq-failure=[rabbitmq-failure]:rabbitmq-failure:"
+  "--rabbitmq-retry=[rabbitmq-retry]:rabbitmq-retry:"
+  "--rabbitmq-feedback=[rabbitmq-feedback]:rabbitmq-feedback:"
+  "--rabbitmq-dsn=[rabbitmq-dsn]:rabbitmq-dsn:"
+  "--rabbitmq-tls-reports=[rabbitmq-tls-reports]:rabbitmq-tls-reports:"
+  "--rabbitmq-dead=[rabbitmq-dead]:rabbitmq-dead:"
+  "--rabbitmq-exchange=[rabbitmq-exchange]:rabbitmq-exchange:"
+  "--rabbitmq-declare=[rabbitmq-declare]:rabbitmq-declare:"
+  "--rabbitmq-type=[rabbitmq-type]:rabbitmq-type:"
+  "--rabbitmq-durable=[rabbitmq-durable]:rabbitmq-durable:"
+  "--rabbitmq-persistent=[rabbitmq-persistent]:rabbitmq-persistent:"
+  "--rabbitmq-maxpriority=[rabbitmq-maxpriority]:rabbitmq-maxpriority:"
+  "--rabbitmq-encoding=[rabbitmq-encoding]:rabbitmq-encoding:"
+  "--rabbitmq-qos=[rabbitmq-qos]:rabbitmq-qos:"
+  "--rabbitmq-throttle=[rabbitmq-throttle]:rabbitmq-throttle:"
+  "--rabbitmq-maxsize=[rabbitmq-maxsize]:rabbitmq-maxsize:"
+  "--rabbitmq-heartbeat=[rabbitmq-heartbeat]:rabbitmq-heartbeat:"
+  "--storage-address=[storage-address]:storage-address:"
+  "--storage-policy=[storage-policy]:storage-policy:"
+  "--storage-threshold=[storage-threshold]:storage-threshold:"
+  "--storage-total-threshold=[storage-total-threshold]:storage-total-threshold:"
+  "--storage-ttl=[storage-ttl]:storage-ttl:"
+  "--storage-queues=[storage-queues]:storage-queues:"
+  "--storage-timeout=[storage-timeout]:storage-timeout:"
+  "--storage-reschedule=[storage-reschedule]:storage-reschedule:"
+  "--storage-threads=[storage-threads]:storage-threads:"
+  "--smtp-default-ips=[smtp-default-ips]:smtp-default-ips:"
+  "--smtp-sink-address=[smtp-sink-address]:smtp-sink-address:"
+  "--smtp-sink-port=[smtp-sink-port]:smtp-sink-port:"
+  "--smarthost=[smarthost]:smarthost:"
+  "--smarthost-provider=[smarthost-provider]:smarthost-provider:"
+  "--smarthost-port=[smarthost-port]:smarthost-port:"
+  "--smarthost-username=[smarthost-username]:smarthost-username:"
+  "--smarthost-password=[smarthost-password]:smarthost-password:"
+  "--smarthost-oauth2-tenant=[smarthost-oauth2-tenant]:smarthost-oauth2-tenant:"
+  "--smarthost-oauth2-client-id=[smarthost-oauth2-client-id]:smarthost-oauth2-client-id:"
+  "--smarthost-oauth2-client-secret=[smarthost-oauth2-client-secret]:smarthost-oauth2-client-secret:"
+  "--smarthost-oauth2-refresh-token=[smarthost-oauth2-refresh-token]:smarthost-oauth2-refresh-token:"
+  "--smarthost-oauth2-token-url=[smarthost-oauth2-token-url]:smarthost-oauth2-token-url:"
+  "--smarthost-oauth2-scope=[smarthost-oauth2-scope]:smarthost-oauth2-scope:"
+  "--smarthost-oauth2-token-file=[smarthost-oauth2-token-file]:smarthost-oauth2-token-file:"
+  "--smarthost-allow-plaintext-auth=[smarthost-allow-plaintext-auth]:smarthost-allow-plaintext-auth:"
+  "--smarthost-replace-sender=[smarthost-replace-sender]:smarthost-replace-sender:"
+  "--smarthost-signed-return-path=[smarthost-signed-return-path]:smarthost-signed-return-path:"
+  "--smarthost-fallback=[smarthost-fallback]:smarthost-fallback:"
+  "--smarthost-security=[smarthost-security]:smarthost-security:"
+  "--delivery-port=[delivery-port]:delivery-port:"
+  "--delivery-secure-port=[delivery-secure-port]:delivery-secure-port:"
+  "--delivery-convert-8bit=[delivery-convert-8bit]:delivery-convert-8bit:"
+  "--delivery-security=[delivery-security]:delivery-security:"
+  "--delivery-tls-policies=[delivery-tls-policies]:delivery-tls-policies:"
+  "--tls-report-from=[tls-report-from]:tls-report-from:"
+  "--max-delivertime=[max-delivertime]:max-delivertime:"
+  "--max-attempts=[max-attempts]:max-attempts:"
+  "--retry-interval=[retry-interval]:retry-interval:"
+  "--retry-jitter=[retry-jitter]:retry-jitter:"
+  "--validate-envelope=[validate-envelope]:validate-envelope:"
+  "--validate-recipient=[validate-recipient]:validate-recipient:"
+  "--dsn-notify=[dsn-notify]:dsn-notify:"
+  "--dsn-ret=[dsn-ret]:dsn-ret:"
+  "--dsn-from=[dsn-from]:dsn-from:"
+  "--dsn-untrusted=[dsn-untrusted]:dsn-untrusted:"
+  "--dsn-delay-after=[dsn-delay-after]:dsn-delay-after:"
+  "--idempotency-ttl=[idempotency-ttl]:idempotency-ttl:"
+  "--delivery-connections-per-site=[delivery-connections-per-site]:delivery-connections-per-site:"
+  "--delivery-messages-per-connection=[delivery-messages-per-connection]:delivery-messages-per-connection:"
+  "--delivery-max-recipients=[delivery-max-recipients]:delivery-max-recipients:"
+  "--delivery-idle=[delivery-idle]:delivery-idle:"
+  "--delivery-timeouts=[delivery-timeouts]:delivery-timeouts:"
+  "--delivery-attempt-timeout=[delivery-attempt-timeout]:delivery-attempt-timeout:"
+  "--delivery-allow-private=[delivery-allow-private]:delivery-allow-private:"
+  "--feedback-address=[feedback-address]:feedback-address:"
+  "--feedback-suppress=[feedback-suppress]:feedback-suppress:"
+  "--feedback-age=[feedback-age]:feedback-age:"
+  "--unsubscribe-url=[unsubscribe-url]:unsubscribe-url:"
+  "--unsubscribe-port=[unsubscribe-port]:unsubscribe-port:"
+  "--dns-nameserver=[dns-nameserver]:dns-nameserver:"
+  "--dns-min-ttl=[dns-min-ttl]:dns-min-ttl:"
+  "--dns-timeout=[dns-timeout]:dns-timeout:"
+  "--dns-interval=[dns-interval]:dns-interval:"
+  "--dns-attempts=[dns-attempts]:dns-attempts:"
+  "--dns-capacity=[dns-capacity]:dns-capacity:"
+  "--dns-rotate=[dns-rotate]:dns-rotate:"
+  "--dns-trust-ad=[dns-trust-ad]:dns-trust-ad:"
+  "--database-address=[database-address]:database-address:"
+  "--database-ttl=[database-ttl]:database-ttl:"
+  "--cluster-exchange=[cluster-exchange]:cluster-exchange:"
+  "--data-directory=[data-directory]:data-directory:"
+  "--run-directory=[run-directory]:run-directory:"
+  "--user=[user]:user:"
+  "--server-id=[server-id]:server-id:"
+  "--smtp-threads=[smtp-threads]:smtp-threads:"
+  "--metrics-port=[metrics-port]:metrics-port:"
+  "--application-log=[application-log]:application-log:"
+  "--log-format=[log-format]:log-format:"
+  "--log-level=[log-level]:log-level:"
+  "--history-size=[history-size]:history-size:"
+  "--history-age=[history-age]:history-age:"
+  "--history-dialogues=[history-dialogues]:history-dialogues:"
+  "--history-subjects=[history-subjects]:history-subjects:"
+  "--traces-endpoint=[traces-endpoint]:traces-endpoint:"
+  "--traces-percent=[traces-percent]:traces-percent:"
+  "--www-port=[www-port]:www-port:"
+  "--www-secure-port=[www-secure-port]:www-secure-port:"
+  "--www-ip=[www-ip]:www-ip:"
+  "--www-url=[www-url]:www-url:"
+  "--www-proxies=[www-proxies]:www-proxies:"
+  "--www-auth=[www-auth]:www-auth:"
+  "--www-roles=[www-roles]:www-roles:"
+  "--www-inject-queue=[www-inject-queue]:www-inject-queue:"
+  "--www-certificate=[www-certificate]:www-certificate:"
+  "--www-private-key=[www-private-key]:www-private-key:"
+  "--www-ciphers=[www-ciphers]:www-ciphers:"
+  "--smtp-sink-directory=[smtp-sink-directory]:smtp-sink-directory:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_deliver_defaults_added=0
+
+_shtab_mtaq_dkim_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_dkim_defaults_added=0
+
+_shtab_mtaq_dkim_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "*--signs[sign mail whose From\: domain matches this domain or wildcard (\*.example.com)\; default\: the signing domain\; may be repeated]:DOMAIN:"
+  "*--header[also sign this header\; may be repeated]:NAME:"
+  "--starts[when to start signing, in the same format as --expires]:WHEN:"
+  "--key[an RSA or Ed25519 private key in PEM format, or - for standard input]:FILE:_files"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+  ":the signing domain (d\= tag):"
+  ":the selector (s\= tag), such as s2026:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_dkim_add_defaults_added=0
+
+_shtab_mtaq_dkim_generate_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--algorithm[RSA with 2048 bits, or Ed25519]:algorithm:(rsa ed25519)"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+  "*--signs[sign mail whose From\: domain matches this domain or wildcard (\*.example.com)\; default\: the signing domain\; may be repeated]:DOMAIN:"
+  "*--header[also sign this header\; may be repeated]:NAME:"
+  "--starts[when to start signing, in the same format as --expires]:WHEN:"
+  ":the signing domain (d\= tag):"
+  ":the selector (s\= tag), such as s2026:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_dkim_generate_defaults_added=0
+
+_shtab_mtaq_dkim_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_dkim_list_defaults_added=0
+
+_shtab_mtaq_dkim_record_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the key ID, as shown by \`mtaq dkim list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_dkim_record_defaults_added=0
+
+_shtab_mtaq_dkim_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the ID of the DKIM key, as shown by \`mtaq dkim list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_dkim_remove_defaults_added=0
+
+_shtab_mtaq_dkim_reveal_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the key ID, as shown by \`mtaq dkim list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_dkim_reveal_defaults_added=0
+
+_shtab_mtaq_dkim_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the ID of the DKIM key, as shown by \`mtaq dkim list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_dkim_show_defaults_added=0
+
+_shtab_mtaq_dns_override_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_dns_override_defaults_added=0
+
+_shtab_mtaq_dns_override_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+  ":a domain, or \*.example.com for all subdomains:"
+  "(*):hostnames or IP addresses, in order of preference\; write IPv6 with a port as \[address\]\:port:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_dns_override_add_defaults_added=0
+
+_shtab_mtaq_dns_override_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_dns_override_list_defaults_added=0
+
+_shtab_mtaq_dns_override_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the domain of the DNS override, as shown by \`mtaq dns-override list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_dns_override_remove_defaults_added=0
+
+_shtab_mtaq_dns_override_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the domain of the DNS override, as shown by \`mtaq dns-override list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_dns_override_show_defaults_added=0
+
+_shtab_mtaq_doctor_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_doctor_defaults_added=0
+
+_shtab_mtaq_flood_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_flood_defaults_added=0
+
+_shtab_mtaq_flood_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--position[the rule\'s position\; lower numbers are evaluated first\; default\: 100]:N:"
+  "--code[reply code or prefix, such as 4 or 42]:CODE:"
+  "--status[enhanced status code or prefix, such as 4.7]:STATUS:"
+  "--text[case-insensitive RE2 regular expression to search for in the reply text]:PATTERN:"
+  "--source[only mail sent from this source IP]:IP:"
+  "--pool[only mail sent from this IP pool]:NAME:"
+  "--domain[only mail to this recipient domain\; \*.example.com matches all subdomains]:DOMAIN:"
+  "--site[only mail to domains that use this MX host\; \*.example.com matches any MX host in that domain]:SITE:"
+  "--pause[how long to pause delivery]:DURATION:"
+  "--messages[maximum messages per minute\; append \/s, \/h or \/d for another period]:RATE:"
+  "--burst[number of messages that may be sent at once after an idle period]:N:"
+  "--bytes[maximum message bytes per minute\; accepts KB, MB and GB]:SIZE:"
+  "--new-connections[maximum new connections per minute]:RATE:"
+  "--connections[maximum concurrent connections]:N:"
+  "--messages-per-connection[maximum messages per connection]:N:"
+  "--ready[maximum messages buffered in memory per process]:N:"
+  {--limits-for,--for}"[how long the limits apply after the pause]:DURATION:"
+  "--all-sources[apply to all source IPs, not only the one that received the reply]"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  "--expires[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_flood_add_defaults_added=0
+
+_shtab_mtaq_flood_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_flood_list_defaults_added=0
+
+_shtab_mtaq_flood_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the ID of the flood pattern, as shown by \`mtaq flood list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_flood_remove_defaults_added=0
+
+_shtab_mtaq_flood_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the ID of the flood pattern, as shown by \`mtaq flood list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_flood_show_defaults_added=0
+
+_shtab_mtaq_flood_test_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--code[the reply code]:CODE:"
+  "--status[the enhanced status code]:STATUS:"
+  "--source[the source IP]:IP:"
+  "*--pool[a pool that the source IP belongs to\; may be repeated]:NAME:"
+  "--domain[the recipient domain]:DOMAIN:"
+  "--site[the domain\'s MX hosts, separated by commas]:SITE:"
+  ":the reply text:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_flood_test_defaults_added=0
+
+_shtab_mtaq_flush_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--domain[only this recipient domain\; \*.example.com matches all subdomains]:DOMAIN:"
+  "--source[only messages assigned to this source IP]:IP:"
+  "*--id[only this message ID\; may be repeated]:ID:"
+  "*--cause[only messages delayed for this reason\; may be repeated\; default\: all except scheduled]:causes:(throttle full pause warm-up storage database source-ip retry scheduled other)"
+  "--all[retry all deferred messages]"
+  ":a site name, one of its MX hosts, or an MX wildcard such as \*.example.com:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_flush_defaults_added=0
+
+_shtab_mtaq_force_error_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_force_error_defaults_added=0
+
+_shtab_mtaq_force_error_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--sender-domain[only messages with this envelope sender domain\; \<\> for the null sender]:DOMAIN:"
+  "--tag[only messages with this tag]:TAG:"
+  "--code[SMTP reply code, 400-599\; 4xx is retried]:CODE:"
+  "--status[enhanced status code\; default\: 4.0.0 or 5.0.0]:STATUS:"
+  "--text[the reply text]:TEXT:"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+  ":an address, a domain, or a wildcard\: \*.example.com, info\*\@example.com:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_force_error_add_defaults_added=0
+
+_shtab_mtaq_force_error_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_force_error_list_defaults_added=0
+
+_shtab_mtaq_force_error_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the ID of the forced error, as shown by \`mtaq force-error list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_force_error_remove_defaults_added=0
+
+_shtab_mtaq_force_error_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the ID of the forced error, as shown by \`mtaq force-error list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_force_error_show_defaults_added=0
+
+_shtab_mtaq_health_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_health_defaults_added=0
+
+_shtab_mtaq_help_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "(*)::a command, optionally followed by a subcommand:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_help_defaults_added=0
+
+_shtab_mtaq_init_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--script[also create a consumer script and its systemd unit]"
+  "--root[install under this root directory, e.g. when building a system image]:DIRECTORY:_files -/"
+  ":set up a self-contained relay on port 2525 in this directory\; default\: system-wide (requires root):_files -/"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_init_defaults_added=0
+
+_shtab_mtaq_inject_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):a JSON or JSON Lines file of messages, or - for standard input:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_inject_defaults_added=0
+
+_shtab_mtaq_local_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_local_defaults_added=0
+
+_shtab_mtaq_local_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--kind[pattern type\; default\: wildcard if it contains \* or \?]:kind:(exact wildcard regex)"
+  "--comment[a comment, shown when the rules are listed]:TEXT:"
+  "(*):an address or pattern (\*\@example.com, postmaster), or an RE2 regex with --kind regex:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_local_add_defaults_added=0
+
+_shtab_mtaq_local_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_local_list_defaults_added=0
+
+_shtab_mtaq_local_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--kind[pattern type\; default\: wildcard if it contains \* or \?]:kind:(exact wildcard regex)"
+  "(*):an address or pattern (\*\@example.com, postmaster), or an RE2 regex with --kind regex:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_local_remove_defaults_added=0
+
+_shtab_mtaq_local_test_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):a recipient address:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_local_test_defaults_added=0
+
+_shtab_mtaq_pause_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_pause_defaults_added=0
+
+_shtab_mtaq_pause_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--source[only mail sent from this source IP]:IP:"
+  "--pool[only mail sent from this IP pool]:NAME:"
+  "--domain[only mail to this recipient domain\; \*.example.com matches all subdomains]:DOMAIN:"
+  "--site[only mail to domains that use this MX host\; \*.example.com matches any MX host in that domain]:SITE:"
+  "--tag[only messages with this tag]:TAG:"
+  "--sender-domain[only messages with this envelope sender domain\; \<\> for the null sender]:DOMAIN:"
+  "--route[only mail that uses this route\; use \`default\` for the smarthost in the configuration file]:NAME:"
+  "--all[pause all delivery]"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_pause_add_defaults_added=0
+
+_shtab_mtaq_pause_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_pause_list_defaults_added=0
+
+_shtab_mtaq_pause_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the ID of the pause, as shown by \`mtaq pause list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_pause_remove_defaults_added=0
+
+_shtab_mtaq_pause_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the ID of the pause, as shown by \`mtaq pause list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_pause_show_defaults_added=0
+
+_shtab_mtaq_pool_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_pool_defaults_added=0
+
+_shtab_mtaq_pool_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+  ":the name by which messages select the pool:"
+  "(*):a source IP and its weight (default\: 1)\; mail is distributed in proportion to the weights:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_pool_add_defaults_added=0
+
+_shtab_mtaq_pool_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_pool_list_defaults_added=0
+
+_shtab_mtaq_pool_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the name of the pool, as shown by \`mtaq pool list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_pool_remove_defaults_added=0
+
+_shtab_mtaq_pool_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the name of the pool, as shown by \`mtaq pool list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_pool_show_defaults_added=0
+
+_shtab_mtaq_queue_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_queue_defaults_added=0
+
+_shtab_mtaq_queue_export_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--no-store[leave out content that is in the message store]"
+  ":QUEUE:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_queue_export_defaults_added=0
+
+_shtab_mtaq_queue_import_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--no-store[do not restore or check stored content]"
+  ":QUEUE:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_queue_import_defaults_added=0
+
+_shtab_mtaq_queue_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_queue_list_defaults_added=0
+
+_shtab_mtaq_queue_move_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--limit[process at most N messages]:N:"
+  "*--match[only messages in which the JSON property or AMQP header NAME has this value (or, for a list, contains it), e.g. tags\=spring or connection.user\=ann\; NAME\=\*TEXT\* matches a substring\; may be repeated]:NAME=VALUE:"
+  "--dry-run[count the messages without moving them]"
+  ":the source queue:"
+  ":the destination queue, which must exist:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_queue_move_defaults_added=0
+
+_shtab_mtaq_queue_peek_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--limit[number of messages\; default\: 10]:N:"
+  "--delayed[show delayed messages instead, longest delay first]"
+  "--content[show the full content, with credentials masked\; JSON has only the key of stored content]"
+  ":QUEUE:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_queue_peek_defaults_added=0
+
+_shtab_mtaq_queue_purge_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--limit[process at most N messages]:N:"
+  "*--match[only messages in which the JSON property or AMQP header NAME has this value (or, for a list, contains it), e.g. tags\=spring or connection.user\=ann\; NAME\=\*TEXT\* matches a substring\; may be repeated]:NAME=VALUE:"
+  "--older-than[only messages with no activity for this long, such as 30d, or since this UTC time]:AGE:"
+  "--dry-run[count the messages without deleting them]"
+  "--yes[do not ask for confirmation]"
+  ":QUEUE:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_queue_purge_defaults_added=0
+
+_shtab_mtaq_receive_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--smtp-port=[smtp-port]:smtp-port:"
+  "--smtp-secure-port=[smtp-secure-port]:smtp-secure-port:"
+  "--smtp-connections=[smtp-connections]:smtp-connections:"
+  "--smtp-connections-in=[smtp-connections-in]:smtp-connections-in:"
+  "--smtp-connections-out=[smtp-connections-out]:smtp-connections-out:"
+  "--smtp-connections-wait=[smtp-connections-wait]:smtp-connections-wait:"
+  "--smtp-memory=[smtp-memory]:smtp-memory:"
+  "--smtp-ip=[smtp-ip]:smtp-ip:"
+  "--smtp-hostname=[smtp-hostname]:smtp-hostname:"
+  "--smtp-range=[smtp-range]:smtp-range:"
+  "--smtp-proxy=[smtp-proxy]:smtp-proxy:"
+  "--smtp-connections-per-ip=[smtp-connections-per-ip]:smtp-connections-per-ip:"
+  "--smtp-rate-per-ip=[smtp-rate-per-ip]:smtp-rate-per-ip:"
+  "--smtp-certificate=[smtp-certificate]:smtp-certificate:"
+  "--smtp-key=[smtp-key]:smtp-key:"
+  "--smtp-ciphers=[smtp-ciphers]:smtp-ciphers:"
+  "--smtp-tls-min=[smtp-tls-min]:smtp-tls-min:"
+  "--smtp-tls-client-ca=[smtp-tls-client-ca]:smtp-tls-client-ca:"
+  "--smtp-auth=[smtp-auth]:smtp-auth:"
+  "--smtp-auth-plaintext-range=[smtp-auth-plaintext-range]:smtp-auth-plaintext-range:"
+  "--smtp-auth-failures=[smtp-auth-failures]:smtp-auth-failures:"
+  "--smtp-auth-required=[smtp-auth-required]:smtp-auth-required:"
+  "--smtp-enabled=[smtp-enabled]:smtp-enabled:"
+  "--smtp-relay=[smtp-relay]:smtp-relay:"
+  "--smtp-validate-address=[smtp-validate-address]:smtp-validate-address:"
+  "--smtp-repair=[smtp-repair]:smtp-repair:"
+  "--smtp-sender-domain=[smtp-sender-domain]:smtp-sender-domain:"
+  "--smtp-recipient-domain=[smtp-recipient-domain]:smtp-recipient-domain:"
+  "--smtp-recipient-delimiter=[smtp-recipient-delimiter]:smtp-recipient-delimiter:"
+  "--smtp-probe-senders=[smtp-probe-senders]:smtp-probe-senders:"
+  "--smtp-maxsize=[smtp-maxsize]:smtp-maxsize:"
+  "--smtp-max-recipients=[smtp-max-recipients]:smtp-max-recipients:"
+  "--smtp-protection=[smtp-protection]:smtp-protection:"
+  "--smtp-timeout=[smtp-timeout]:smtp-timeout:"
+  "--smtp-session-timeout=[smtp-session-timeout]:smtp-session-timeout:"
+  "--smtp-greeting-delay=[smtp-greeting-delay]:smtp-greeting-delay:"
+  "--smtp-max-hops=[smtp-max-hops]:smtp-max-hops:"
+  "--smtp-tags=[smtp-tags]:smtp-tags:"
+  "--smtp-archive=[smtp-archive]:smtp-archive:"
+  "--smtp-extract=[smtp-extract]:smtp-extract:"
+  "--smtp-extract-range=[smtp-extract-range]:smtp-extract-range:"
+  "--smtp-parse=[smtp-parse]:smtp-parse:"
+  "--smtp-check=[smtp-check]:smtp-check:"
+  "--smtp-check-reject=[smtp-check-reject]:smtp-check-reject:"
+  "--smtp-check-exempt-range=[smtp-check-exempt-range]:smtp-check-exempt-range:"
+  "--smtp-auth-results=[smtp-auth-results]:smtp-auth-results:"
+  "--smtp-received-spf=[smtp-received-spf]:smtp-received-spf:"
+  "--smtp-authserv-id=[smtp-authserv-id]:smtp-authserv-id:"
+  "--spamassassin-host=[spamassassin-host]:spamassassin-host:"
+  "--spamassassin-port=[spamassassin-port]:spamassassin-port:"
+  "--rspamd-address=[rspamd-address]:rspamd-address:"
+  "--smtp-hook=[smtp-hook]:smtp-hook:"
+  "--smtp-pipeline=[smtp-pipeline]:smtp-pipeline:"
+  "--smtp-hook-timeout=[smtp-hook-timeout]:smtp-hook-timeout:"
+  "--smtp-mappable-ips=[smtp-mappable-ips]:smtp-mappable-ips:"
+  "--smtp-unmappable-ips=[smtp-unmappable-ips]:smtp-unmappable-ips:"
+  "--dsn-advertise=[dsn-advertise]:dsn-advertise:"
+  "--spool-directory=[spool-directory]:spool-directory:"
+  "--spool-fail-directory=[spool-fail-directory]:spool-fail-directory:"
+  "--spool-delay=[spool-delay]:spool-delay:"
+  "--spool-remove=[spool-remove]:spool-remove:"
+  "--spool-extract=[spool-extract]:spool-extract:"
+  "--rabbitmq-address=[rabbitmq-address]:rabbitmq-address:"
+  "--rabbitmq-verify=[rabbitmq-verify]:rabbitmq-verify:"
+  "--rabbitmq-management=[rabbitmq-management]:rabbitmq-management:"
+  "--rabbitmq-outbox=[rabbitmq-outbox]:rabbitmq-outbox:"
+  "--rabbitmq-inbox=[rabbitmq-inbox]:rabbitmq-inbox:"
+  "--rabbitmq-local=[rabbitmq-local]:rabbitmq-local:"
+  "--rabbitmq-reports=[rabbitmq-reports]:rabbitmq-reports:"
+  "--rabbitmq-refused=[rabbitmq-refused]:rabbitmq-refused:"
+  "--rabbitmq-results=[rabbitmq-results]:rabbitmq-results:"
+  "--rabbitmq-success=[rabbitmq-success]:rabbitmq-success:"
+  "--rabbitmq-failure=[rabbitmq-failure]:rabbitmq-failure:"
+  "--rabbitmq-retry=[rabbitmq-retry]:rabbitmq-retry:"
+  "--rabbitmq-feedback=[rabbitmq-feedback]:rabbitmq-feedback:"
+  "--rabbitmq-dsn=[rabbitmq-dsn]:rabbitmq-dsn:"
+  "--rabbitmq-tls-reports=[rabbitmq-tls-reports]:rabbitmq-tls-reports:"
+  "--rabbitmq-dead=[rabbitmq-dead]:rabbitmq-dead:"
+  "--rabbitmq-exchange=[rabbitmq-exchange]:rabbitmq-exchange:"
+  "--rabbitmq-declare=[rabbitmq-declare]:rabbitmq-declare:"
+  "--rabbitmq-type=[rabbitmq-type]:rabbitmq-type:"
+  "--rabbitmq-durable=[rabbitmq-durable]:rabbitmq-durable:"
+  "--rabbitmq-persistent=[rabbitmq-persistent]:rabbitmq-persistent:"
+  "--rabbitmq-maxpriority=[rabbitmq-maxpriority]:rabbitmq-maxpriority:"
+  "--rabbitmq-encoding=[rabbitmq-encoding]:rabbitmq-encoding:"
+  "--rabbitmq-qos=[rabbitmq-qos]:rabbitmq-qos:"
+  "--rabbitmq-throttle=[rabbitmq-throttle]:rabbitmq-throttle:"
+  "--rabbitmq-maxsize=[rabbitmq-maxsize]:rabbitmq-maxsize:"
+  "--rabbitmq-heartbeat=[rabbitmq-heartbeat]:rabbitmq-heartbeat:"
+  "--storage-address=[storage-address]:storage-address:"
+  "--storage-policy=[storage-policy]:storage-policy:"
+  "--storage-threshold=[storage-threshold]:storage-threshold:"
+  "--storage-total-threshold=[storage-total-threshold]:storage-total-threshold:"
+  "--storage-ttl=[storage-ttl]:storage-ttl:"
+  "--storage-queues=[storage-queues]:storage-queues:"
+  "--storage-timeout=[storage-timeout]:storage-timeout:"
+  "--storage-reschedule=[storage-reschedule]:storage-reschedule:"
+  "--storage-threads=[storage-threads]:storage-threads:"
+  "--smtp-default-ips=[smtp-default-ips]:smtp-default-ips:"
+  "--smtp-sink-address=[smtp-sink-address]:smtp-sink-address:"
+  "--smtp-sink-port=[smtp-sink-port]:smtp-sink-port:"
+  "--smarthost=[smarthost]:smarthost:"
+  "--smarthost-provider=[smarthost-provider]:smarthost-provider:"
+  "--smarthost-port=[smarthost-port]:smarthost-port:"
+  "--smarthost-username=[smarthost-username]:smarthost-username:"
+  "--smarthost-password=[smarthost-password]:smarthost-password:"
+  "--smarthost-oauth2-tenant=[smarthost-oauth2-tenant]:smarthost-oauth2-tenant:"
+  "--smarthost-oauth2-client-id=[smarthost-oauth2-client-id]:smarthost-oauth2-client-id:"
+  "--smarthost-oauth2-client-secret=[smarthost-oauth2-client-secret]:smarthost-oauth2-client-secret:"
+  "--smarthost-oauth2-refresh-token=[smarthost-oauth2-refresh-token]:smarthost-oauth2-refresh-token:"
+  "--smarthost-oauth2-token-url=[smarthost-oauth2-token-url]:smarthost-oauth2-token-url:"
+  "--smarthost-oauth2-scope=[smarthost-oauth2-scope]:smarthost-oauth2-scope:"
+  "--smarthost-oauth2-token-file=[smarthost-oauth2-token-file]:smarthost-oauth2-token-file:"
+  "--smarthost-allow-plaintext-auth=[smarthost-allow-plaintext-auth]:smarthost-allow-plaintext-auth:"
+  "--smarthost-replace-sender=[smarthost-replace-sender]:smarthost-replace-sender:"
+  "--smarthost-signed-return-path=[smarthost-signed-return-path]:smarthost-signed-return-path:"
+  "--smarthost-fallback=[smarthost-fallback]:smarthost-fallback:"
+  "--smarthost-security=[smarthost-security]:smarthost-security:"
+  "--delivery-port=[delivery-port]:delivery-port:"
+  "--delivery-secure-port=[delivery-secure-port]:delivery-secure-port:"
+  "--delivery-convert-8bit=[delivery-convert-8bit]:delivery-convert-8bit:"
+  "--delivery-security=[delivery-security]:delivery-security:"
+  "--delivery-tls-policies=[delivery-tls-policies]:delivery-tls-policies:"
+  "--tls-report-from=[tls-report-from]:tls-report-from:"
+  "--max-delivertime=[max-delivertime]:max-delivertime:"
+  "--max-attempts=[max-attempts]:max-attempts:"
+  "--retry-interval=[retry-interval]:retry-interval:"
+  "--retry-jitter=[retry-jitter]:retry-jitter:"
+  "--validate-envelope=[validate-envelope]:validate-envelope:"
+  "--validate-recipient=[validate-recipient]:validate-recipient:"
+  "--dsn-notify=[dsn-notify]:dsn-notify:"
+  "--dsn-ret=[dsn-ret]:dsn-ret:"
+  "--dsn-from=[dsn-from]:dsn-from:"
+  "--dsn-untrusted=[dsn-untrusted]:dsn-untrusted:"
+  "--dsn-delay-after=[dsn-delay-after]:dsn-delay-after:"
+  "--idempotency-ttl=[idempotency-ttl]:idempotency-ttl:"
+  "--delivery-connections-per-site=[delivery-connections-per-site]:delivery-connections-per-site:"
+  "--delivery-messages-per-connection=[delivery-messages-per-connection]:delivery-messages-per-connection:"
+  "--delivery-max-recipients=[delivery-max-recipients]:delivery-max-recipients:"
+  "--delivery-idle=[delivery-idle]:delivery-idle:"
+  "--delivery-timeouts=[delivery-timeouts]:delivery-timeouts:"
+  "--delivery-attempt-timeout=[delivery-attempt-timeout]:delivery-attempt-timeout:"
+  "--delivery-allow-private=[delivery-allow-private]:delivery-allow-private:"
+  "--feedback-address=[feedback-address]:feedback-address:"
+  "--feedback-suppress=[feedback-suppress]:feedback-suppress:"
+  "--feedback-age=[feedback-age]:feedback-age:"
+  "--unsubscribe-url=[unsubscribe-url]:unsubscribe-url:"
+  "--unsubscribe-port=[unsubscribe-port]:unsubscribe-port:"
+  "--dns-nameserver=[dns-nameserver]:dns-nameserver:"
+  "--dns-min-ttl=[dns-min-ttl]:dns-min-ttl:"
+  "--dns-timeout=[dns-timeout]:dns-timeout:"
+  "--dns-interval=[dns-interval]:dns-interval:"
+  "--dns-attempts=[dns-attempts]:dns-attempts:"
+  "--dns-capacity=[dns-capacity]:dns-capacity:"
+  "--dns-rotate=[dns-rotate]:dns-rotate:"
+  "--dns-trust-ad=[dns-trust-ad]:dns-trust-ad:"
+  "--database-address=[database-address]:database-address:"
+  "--database-ttl=[database-ttl]:database-ttl:"
+  "--cluster-exchange=[cluster-exchange]:cluster-exchange:"
+  "--data-directory=[data-directory]:data-directory:"
+  "--run-directory=[run-directory]:run-directory:"
+  "--user=[user]:user:"
+  "--server-id=[server-id]:server-id:"
+  "--smtp-threads=[smtp-threads]:smtp-threads:"
+  "--metrics-port=[metrics-port]:metrics-port:"
+  "--application-log=[application-log]:application-log:"
+  "--log-format=[log-format]:log-format:"
+  "--log-level=[log-level]:log-level:"
+  "--history-size=[history-size]:history-size:"
+  "--history-age=[history-age]:history-age:"
+  "--history-dialogues=[history-dialogues]:history-dialogues:"
+  "--history-subjects=[history-subjects]:history-subjects:"
+  "--traces-endpoint=[traces-endpoint]:traces-endpoint:"
+  "--traces-percent=[traces-percent]:traces-percent:"
+  "--www-port=[www-port]:www-port:"
+  "--www-secure-port=[www-secure-port]:www-secure-port:"
+  "--www-ip=[www-ip]:www-ip:"
+  "--www-url=[www-url]:www-url:"
+  "--www-proxies=[www-proxies]:www-proxies:"
+  "--www-auth=[www-auth]:www-auth:"
+  "--www-roles=[www-roles]:www-roles:"
+  "--www-inject-queue=[www-inject-queue]:www-inject-queue:"
+  "--www-certificate=[www-certificate]:www-certificate:"
+  "--www-private-key=[www-private-key]:www-private-key:"
+  "--www-ciphers=[www-ciphers]:www-ciphers:"
+  "--smtp-sink-directory=[smtp-sink-directory]:smtp-sink-directory:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_receive_defaults_added=0
+
+_shtab_mtaq_reload_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_reload_defaults_added=0
+
+_shtab_mtaq_render_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  {-o,--output}"[write to this file instead of standard output]:FILE.eml:_files"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":a JSON file with an outbox message, or - for standard input:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_render_defaults_added=0
+
+_shtab_mtaq_requeue_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--from[the queue to read\; default\: rabbitmq-dead]:QUEUE:"
+  "--limit[process at most N messages]:N:"
+  "*--match[only messages in which the JSON property or AMQP header NAME has this value (or, for a list, contains it), e.g. tags\=spring or connection.user\=ann\; NAME\=\*TEXT\* matches a substring\; may be repeated]:NAME=VALUE:"
+  "--dry-run[count the messages without moving them]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_requeue_defaults_added=0
+
+_shtab_mtaq_resend_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--dry-run[show what would be sent, without sending]"
+  "(*):a copy ID, or a message ID\: the ID from the 250 reply, a dot and the recipient\'s number:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_resend_defaults_added=0
+
+_shtab_mtaq_response_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_response_defaults_added=0
+
+_shtab_mtaq_response_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--position[the rule\'s position\; lower numbers are evaluated first\; default\: 100]:N:"
+  "--code[reply code or prefix, such as 4 or 42]:CODE:"
+  "--status[enhanced status code or prefix, such as 4.7]:STATUS:"
+  "--text[case-insensitive RE2 regular expression to search for in the reply text]:PATTERN:"
+  "--source[only mail sent from this source IP]:IP:"
+  "--pool[only mail sent from this IP pool]:NAME:"
+  "--domain[only mail to this recipient domain\; \*.example.com matches all subdomains]:DOMAIN:"
+  "--site[only mail to domains that use this MX host\; \*.example.com matches any MX host in that domain]:SITE:"
+  "--state[the stage of the SMTP session, such as rcptto or data]:STATE:(process suppression storage rewrite dns bind connect handshake intro ehlo starttls auth mailfrom rcptto data message)"
+  "--tag[only messages with this tag]:TAG:"
+  "--action[retry later, fail permanently, or retry immediately from another source IP]:action:(retry fail other-source)"
+  "--delay[the delay before a retry]:DURATION:"
+  "*--add-tag[add a tag to the message\; may be repeated]:TAG:"
+  "*--set[set a message property\; VALUE is JSON or plain text, or empty to remove the property\; may be repeated]:NAME=VALUE:"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_response_add_defaults_added=0
+
+_shtab_mtaq_response_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_response_list_defaults_added=0
+
+_shtab_mtaq_response_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the ID of the response pattern, as shown by \`mtaq response list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_response_remove_defaults_added=0
+
+_shtab_mtaq_response_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the ID of the response pattern, as shown by \`mtaq response list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_response_show_defaults_added=0
+
+_shtab_mtaq_response_test_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--code[the reply code]:CODE:"
+  "--status[the enhanced status code]:STATUS:"
+  "--source[the source IP]:IP:"
+  "*--pool[a pool that the source IP belongs to\; may be repeated]:NAME:"
+  "--domain[the recipient domain]:DOMAIN:"
+  "--site[the domain\'s MX hosts, separated by commas]:SITE:"
+  ":the reply text:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_response_test_defaults_added=0
+
+_shtab_mtaq_resume_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--source[only mail sent from this source IP]:IP:"
+  "--pool[only mail sent from this IP pool]:NAME:"
+  "--domain[only mail to this recipient domain\; \*.example.com matches all subdomains]:DOMAIN:"
+  "--site[only mail to domains that use this MX host\; \*.example.com matches any MX host in that domain]:SITE:"
+  "--tag[only messages with this tag]:TAG:"
+  "--sender-domain[only messages with this envelope sender domain\; \<\> for the null sender]:DOMAIN:"
+  "--route[only mail that uses this route\; use \`default\` for the smarthost in the configuration file]:NAME:"
+  "--all[remove all pauses]"
+  "(*)::a pause ID, as shown by \`mtaq pause list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_resume_defaults_added=0
+
+_shtab_mtaq_rewrite_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_rewrite_defaults_added=0
+
+_shtab_mtaq_rewrite_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--position[the rule\'s position\; lower numbers are evaluated first\; default\: 100]:N:"
+  "--kind[how to interpret --recipient and --envelope\; default\: wildcard]:kind:(exact wildcard regex)"
+  "--recipient[recipient pattern, such as \*\@example.com]:PATTERN:"
+  "--envelope[envelope sender pattern\; empty matches the null sender]:PATTERN:"
+  "--tag[only messages with this tag]:TAG:"
+  "--new-recipient[the new recipient\; \\1, \\2 \… insert the matched wildcards or groups]:ADDRESS:"
+  "--new-envelope[the new envelope sender, in the same format as --new-recipient\; empty for the null sender]:ADDRESS:"
+  "*--set[set a message property\; VALUE is JSON or plain text, or empty to remove the property\; may be repeated]:NAME=VALUE:"
+  "*--add-tag[add a tag to the message\; may be repeated]:TAG:"
+  "*--remove-tag[remove a tag\; may be repeated]:TAG:"
+  "--last[skip all later rules if this one matches]"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_rewrite_add_defaults_added=0
+
+_shtab_mtaq_rewrite_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_rewrite_list_defaults_added=0
+
+_shtab_mtaq_rewrite_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the ID of the rewrite rule, as shown by \`mtaq rewrite list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_rewrite_remove_defaults_added=0
+
+_shtab_mtaq_rewrite_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the ID of the rewrite rule, as shown by \`mtaq rewrite list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_rewrite_show_defaults_added=0
+
+_shtab_mtaq_rewrite_test_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--envelope[the envelope sender\; default\: the null sender]:ADDRESS:"
+  "*--tag[a message tag\; may be repeated]:TAG:"
+  ":the recipient address:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_rewrite_test_defaults_added=0
+
+_shtab_mtaq_route_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_route_defaults_added=0
+
+_shtab_mtaq_route_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--direct[deliver to the recipients\' MX hosts]"
+  "--lmtp[deliver to this LMTP server\: HOST\[\:PORT\] (default port\: 24), or the path of a Unix socket]:SERVER:"
+  "*--domain[only mail to this domain or wildcard (\*.example.com)\; may be repeated]:DOMAIN:"
+  "*--site[only mail to domains that use this MX host or wildcard (\*.google.com)\; may be repeated]:SITE:"
+  "*--sender[only mail with this envelope sender\: an address, a domain, \*.example.com or \<\>\; may be repeated]:SENDER:"
+  "*--tag[only mail with this tag\; may be repeated]:TAG:"
+  "--provider[a preset from \`mtaq route providers\`]:NAME:"
+  "--security[the TLS level\; see delivery-security]:security:(optional opportunistic required verified)"
+  "--username[the SMTP AUTH username]:USER:"
+  "--password-file[a file that holds the SMTP AUTH password, or - for standard input]:FILE:_files"
+  "--oauth2-tenant[the Microsoft 365 tenant]:ID:"
+  "--oauth2-client-id[the OAuth2 client ID]:ID:"
+  "--oauth2-client-secret-file[a file that holds the OAuth2 client secret, or - for standard input]:FILE:_files"
+  "--oauth2-refresh-token-file[a file that holds the OAuth2 refresh token, or - for standard input]:FILE:_files"
+  "--oauth2-token-url[the OAuth2 token endpoint\; default\: from the provider preset]:URL:"
+  "--oauth2-scope[the OAuth2 scope\; default\: from the provider preset]:SCOPE:"
+  "--oauth2-token-file[a file with an OAuth2 access token that another program refreshes]:PATH:_files"
+  "--allow-plaintext-auth[send the password even without TLS\; only for trusted networks]"
+  "--replace-sender[use this envelope sender and From\: address, keeping the original in Reply-To\:]:ADDRESS:"
+  "--signed-return-path[use return paths at feedback-address despite a login or provider\; the smarthost must accept them]"
+  "--fallback[the route to use when none of this route\'s hosts is usable]:ROUTE:"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+  ":the name of the route:"
+  "(*)::smarthosts in order of preference\; default\: from the provider preset:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_route_add_defaults_added=0
+
+_shtab_mtaq_route_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_route_list_defaults_added=0
+
+_shtab_mtaq_route_providers_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_route_providers_defaults_added=0
+
+_shtab_mtaq_route_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the name of the route, as shown by \`mtaq route list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_route_remove_defaults_added=0
+
+_shtab_mtaq_route_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the name of the route, as shown by \`mtaq route list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_route_show_defaults_added=0
+
+_shtab_mtaq_route_test_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--domain[the recipient domain]:DOMAIN:"
+  "--site[the domain\'s MX hosts, separated by commas]:SITE:"
+  "--sender[the envelope sender\; \<\> for the null sender]:ADDRESS:"
+  "*--tag[a tag of the message\; may be repeated]:TAG:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_route_test_defaults_added=0
+
+_shtab_mtaq_run_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--smtp-port=[smtp-port]:smtp-port:"
+  "--smtp-secure-port=[smtp-secure-port]:smtp-secure-port:"
+  "--smtp-connections=[smtp-connections]:smtp-connections:"
+  "--smtp-connections-in=[smtp-connections-in]:smtp-connections-in:"
+  "--smtp-connections-out=[smtp-connections-out]:smtp-connections-out:"
+  "--smtp-connections-wait=[smtp-connections-wait]:smtp-connections-wait:"
+  "--smtp-memory=[smtp-memory]:smtp-memory:"
+  "--smtp-ip=[smtp-ip]:smtp-ip:"
+  "--smtp-hostname=[smtp-hostname]:smtp-hostname:"
+  "--smtp-range=[smtp-range]:smtp-range:"
+  "--smtp-proxy=[smtp-proxy]:smtp-proxy:"
+  "--smtp-connections-per-ip=[smtp-connections-per-ip]:smtp-connections-per-ip:"
+  "--smtp-rate-per-ip=[smtp-rate-per-ip]:smtp-rate-per-ip:"
+  "--smtp-certificate=[smtp-certificate]:smtp-certificate:"
+  "--smtp-key=[smtp-key]:smtp-key:"
+  "--smtp-ciphers=[smtp-ciphers]:smtp-ciphers:"
+  "--smtp-tls-min=[smtp-tls-min]:smtp-tls-min:"
+  "--smtp-tls-client-ca=[smtp-tls-client-ca]:smtp-tls-client-ca:"
+  "--smtp-auth=[smtp-auth]:smtp-auth:"
+  "--smtp-auth-plaintext-range=[smtp-auth-plaintext-range]:smtp-auth-plaintext-range:"
+  "--smtp-auth-failures=[smtp-auth-failures]:smtp-auth-failures:"
+  "--smtp-auth-required=[smtp-auth-required]:smtp-auth-required:"
+  "--smtp-enabled=[smtp-enabled]:smtp-enabled:"
+  "--smtp-relay=[smtp-relay]:smtp-relay:"
+  "--smtp-validate-address=[smtp-validate-address]:smtp-validate-address:"
+  "--smtp-repair=[smtp-repair]:smtp-repair:"
+  "--smtp-sender-domain=[smtp-sender-domain]:smtp-sender-domain:"
+  "--smtp-recipient-domain=[smtp-recipient-domain]:smtp-recipient-domain:"
+  "--smtp-recipient-delimiter=[smtp-recipient-delimiter]:smtp-recipient-delimiter:"
+  "--smtp-probe-senders=[smtp-probe-senders]:smtp-probe-senders:"
+  "--smtp-maxsize=[smtp-maxsize]:smtp-maxsize:"
+  "--smtp-max-recipients=[smtp-max-recipients]:smtp-max-recipients:"
+  "--smtp-protection=[smtp-protection]:smtp-protection:"
+  "--smtp-timeout=[smtp-timeout]:smtp-timeout:"
+  "--smtp-session-timeout=[smtp-session-timeout]:smtp-session-timeout:"
+  "--smtp-greeting-delay=[smtp-greeting-delay]:smtp-greeting-delay:"
+  "--smtp-max-hops=[smtp-max-hops]:smtp-max-hops:"
+  "--smtp-tags=[smtp-tags]:smtp-tags:"
+  "--smtp-archive=[smtp-archive]:smtp-archive:"
+  "--smtp-extract=[smtp-extract]:smtp-extract:"
+  "--smtp-extract-range=[smtp-extract-range]:smtp-extract-range:"
+  "--smtp-parse=[smtp-parse]:smtp-parse:"
+  "--smtp-check=[smtp-check]:smtp-check:"
+  "--smtp-check-reject=[smtp-check-reject]:smtp-check-reject:"
+  "--smtp-check-exempt-range=[smtp-check-exempt-range]:smtp-check-exempt-range:"
+  "--smtp-auth-results=[smtp-auth-results]:smtp-auth-results:"
+  "--smtp-received-spf=[smtp-received-spf]:smtp-received-spf:"
+  "--smtp-authserv-id=[smtp-authserv-id]:smtp-authserv-id:"
+  "--spamassassin-host=[spamassassin-host]:spamassassin-host:"
+  "--spamassassin-port=[spamassassin-port]:spamassassin-port:"
+  "--rspamd-address=[rspamd-address]:rspamd-address:"
+  "--smtp-hook=[smtp-hook]:smtp-hook:"
+  "--smtp-pipeline=[smtp-pipeline]:smtp-pipeline:"
+  "--smtp-hook-timeout=[smtp-hook-timeout]:smtp-hook-timeout:"
+  "--smtp-mappable-ips=[smtp-mappable-ips]:smtp-mappable-ips:"
+  "--smtp-unmappable-ips=[smtp-unmappable-ips]:smtp-unmappable-ips:"
+  "--dsn-advertise=[dsn-advertise]:dsn-advertise:"
+  "--spool-directory=[spool-directory]:spool-directory:"
+  "--spool-fail-directory=[spool-fail-directory]:spool-fail-directory:"
+  "--spool-delay=[spool-delay]:spool-delay:"
+  "--spool-remove=[spool-remove]:spool-remove:"
+  "--spool-extract=[spool-extract]:spool-extract:"
+  "--rabbitmq-address=[rabbitmq-address]:rabbitmq-address:"
+  "--rabbitmq-verify=[rabbitmq-verify]:rabbitmq-verify:"
+  "--rabbitmq-management=[rabbitmq-management]:rabbitmq-management:"
+  "--rabbitmq-outbox=[rabbitmq-outbox]:rabbitmq-outbox:"
+  "--rabbitmq-inbox=[rabbitmq-inbox]:rabbitmq-inbox:"
+  "--rabbitmq-local=[rabbitmq-local]:rabbitmq-local:"
+  "--rabbitmq-reports=[rabbitmq-reports]:rabbitmq-reports:"
+  "--rabbitmq-refused=[rabbitmq-refused]:rabbitmq-refused:"
+  "--rabbitmq-results=[rabbitmq-results]:rabbitmq-results:"
+  "--rabbitmq-success=[rabbitmq-success]:rabbitmq-success:"
+  "--rabbitmq-failure=[rabbitmq-failure]:rabbitmq-failure:"
+  "--rabbitmq-retry=[rabbitmq-retry]:rabbitmq-retry:"
+  "--rabbitmq-feedback=[rabbitmq-feedback]:rabbitmq-feedback:"
+  "--rabbitmq-dsn=[rabbitmq-dsn]:rabbitmq-dsn:"
+  "--rabbitmq-tls-reports=[rabbitmq-tls-reports]:rabbitmq-tls-reports:"
+  "--rabbitmq-dead=[rabbitmq-dead]:rabbitmq-dead:"
+  "--rabbitmq-exchange=[rabbitmq-exchange]:rabbitmq-exchange:"
+  "--rabbitmq-declare=[rabbitmq-declare]:rabbitmq-declare:"
+  "--rabbitmq-type=[rabbitmq-type]:rabbitmq-type:"
+  "--rabbitmq-durable=[rabbitmq-durable]:rabbitmq-durable:"
+  "--rabbitmq-persistent=[rabbitmq-persistent]:rabbitmq-persistent:"
+  "--rabbitmq-maxpriority=[rabbitmq-maxpriority]:rabbitmq-maxpriority:"
+  "--rabbitmq-encoding=[rabbitmq-encoding]:rabbitmq-encoding:"
+  "--rabbitmq-qos=[rabbitmq-qos]:rabbitmq-qos:"
+  "--rabbitmq-throttle=[rabbitmq-throttle]:rabbitmq-throttle:"
+  "--rabbitmq-maxsize=[rabbitmq-maxsize]:rabbitmq-maxsize:"
+  "--rabbitmq-heartbeat=[rabbitmq-heartbeat]:rabbitmq-heartbeat:"
+  "--storage-address=[storage-address]:storage-address:"
+  "--storage-policy=[storage-policy]:storage-policy:"
+  "--storage-threshold=[storage-threshold]:storage-threshold:"
+  "--storage-total-threshold=[storage-total-threshold]:storage-total-threshold:"
+  "--storage-ttl=[storage-ttl]:storage-ttl:"
+  "--storage-queues=[storage-queues]:storage-queues:"
+  "--storage-timeout=[storage-timeout]:storage-timeout:"
+  "--storage-reschedule=[storage-reschedule]:storage-reschedule:"
+  "--storage-threads=[storage-threads]:storage-threads:"
+  "--smtp-default-ips=[smtp-default-ips]:smtp-default-ips:"
+  "--smtp-sink-address=[smtp-sink-address]:smtp-sink-address:"
+  "--smtp-sink-port=[smtp-sink-port]:smtp-sink-port:"
+  "--smarthost=[smarthost]:smarthost:"
+  "--smarthost-provider=[smarthost-provider]:smarthost-provider:"
+  "--smarthost-port=[smarthost-port]:smarthost-port:"
+  "--smarthost-username=[smarthost-username]:smarthost-username:"
+  "--smarthost-password=[smarthost-password]:smarthost-password:"
+  "--smarthost-oauth2-tenant=[smarthost-oauth2-tenant]:smarthost-oauth2-tenant:"
+  "--smarthost-oauth2-client-id=[smarthost-oauth2-client-id]:smarthost-oauth2-client-id:"
+  "--smarthost-oauth2-client-secret=[smarthost-oauth2-client-secret]:smarthost-oauth2-client-secret:"
+  "--smarthost-oauth2-refresh-token=[smarthost-oauth2-refresh-token]:smarthost-oauth2-refresh-token:"
+  "--smarthost-oauth2-token-url=[smarthost-oauth2-token-url]:smarthost-oauth2-token-url:"
+  "--smarthost-oauth2-scope=[smarthost-oauth2-scope]:smarthost-oauth2-scope:"
+  "--smarthost-oauth2-token-file=[smarthost-oauth2-token-file]:smarthost-oauth2-token-file:"
+  "--smarthost-allow-plaintext-auth=[smarthost-allow-plaintext-auth]:smarthost-allow-plaintext-auth:"
+  "--smarthost-replace-sender=[smarthost-replace-sender]:smarthost-replace-sender:"
+  "--smarthost-signed-return-path=[smarthost-signed-return-path]:smarthost-signed-return-path:"
+  "--smarthost-fallback=[smarthost-fallback]:smarthost-fallback:"
+  "--smarthost-security=[smarthost-security]:smarthost-security:"
+  "--delivery-port=[delivery-port]:delivery-port:"
+  "--delivery-secure-port=[delivery-secure-port]:delivery-secure-port:"
+  "--delivery-convert-8bit=[delivery-convert-8bit]:delivery-convert-8bit:"
+  "--delivery-security=[delivery-security]:delivery-security:"
+  "--delivery-tls-policies=[delivery-tls-policies]:delivery-tls-policies:"
+  "--tls-report-from=[tls-report-from]:tls-report-from:"
+  "--max-delivertime=[max-delivertime]:max-delivertime:"
+  "--max-attempts=[max-attempts]:max-attempts:"
+  "--retry-interval=[retry-interval]:retry-interval:"
+  "--retry-jitter=[retry-jitter]:retry-jitter:"
+  "--validate-envelope=[validate-envelope]:validate-envelope:"
+  "--validate-recipient=[validate-recipient]:validate-recipient:"
+  "--dsn-notify=[dsn-notify]:dsn-notify:"
+  "--dsn-ret=[dsn-ret]:dsn-ret:"
+  "--dsn-from=[dsn-from]:dsn-from:"
+  "--dsn-untrusted=[dsn-untrusted]:dsn-untrusted:"
+  "--dsn-delay-after=[dsn-delay-after]:dsn-delay-after:"
+  "--idempotency-ttl=[idempotency-ttl]:idempotency-ttl:"
+  "--delivery-connections-per-site=[delivery-connections-per-site]:delivery-connections-per-site:"
+  "--delivery-messages-per-connection=[delivery-messages-per-connection]:delivery-messages-per-connection:"
+  "--delivery-max-recipients=[delivery-max-recipients]:delivery-max-recipients:"
+  "--delivery-idle=[delivery-idle]:delivery-idle:"
+  "--delivery-timeouts=[delivery-timeouts]:delivery-timeouts:"
+  "--delivery-attempt-timeout=[delivery-attempt-timeout]:delivery-attempt-timeout:"
+  "--delivery-allow-private=[delivery-allow-private]:delivery-allow-private:"
+  "--feedback-address=[feedback-address]:feedback-address:"
+  "--feedback-suppress=[feedback-suppress]:feedback-suppress:"
+  "--feedback-age=[feedback-age]:feedback-age:"
+  "--unsubscribe-url=[unsubscribe-url]:unsubscribe-url:"
+  "--unsubscribe-port=[unsubscribe-port]:unsubscribe-port:"
+  "--dns-nameserver=[dns-nameserver]:dns-nameserver:"
+  "--dns-min-ttl=[dns-min-ttl]:dns-min-ttl:"
+  "--dns-timeout=[dns-timeout]:dns-timeout:"
+  "--dns-interval=[dns-interval]:dns-interval:"
+  "--dns-attempts=[dns-attempts]:dns-attempts:"
+  "--dns-capacity=[dns-capacity]:dns-capacity:"
+  "--dns-rotate=[dns-rotate]:dns-rotate:"
+  "--dns-trust-ad=[dns-trust-ad]:dns-trust-ad:"
+  "--database-address=[database-address]:database-address:"
+  "--database-ttl=[database-ttl]:database-ttl:"
+  "--cluster-exchange=[cluster-exchange]:cluster-exchange:"
+  "--data-directory=[data-directory]:data-directory:"
+  "--run-directory=[run-directory]:run-directory:"
+  "--user=[user]:user:"
+  "--server-id=[server-id]:server-id:"
+  "--smtp-threads=[smtp-threads]:smtp-threads:"
+  "--metrics-port=[metrics-port]:metrics-port:"
+  "--application-log=[application-log]:application-log:"
+  "--log-format=[log-format]:log-format:"
+  "--log-level=[log-level]:log-level:"
+  "--history-size=[history-size]:history-size:"
+  "--history-age=[history-age]:history-age:"
+  "--history-dialogues=[history-dialogues]:history-dialogues:"
+  "--history-subjects=[history-subjects]:history-subjects:"
+  "--traces-endpoint=[traces-endpoint]:traces-endpoint:"
+  "--traces-percent=[traces-percent]:traces-percent:"
+  "--www-port=[www-port]:www-port:"
+  "--www-secure-port=[www-secure-port]:www-secure-port:"
+  "--www-ip=[www-ip]:www-ip:"
+  "--www-url=[www-url]:www-url:"
+  "--www-proxies=[www-proxies]:www-proxies:"
+  "--www-auth=[www-auth]:www-auth:"
+  "--www-roles=[www-roles]:www-roles:"
+  "--www-inject-queue=[www-inject-queue]:www-inject-queue:"
+  "--www-certificate=[www-certificate]:www-certificate:"
+  "--www-private-key=[www-private-key]:www-private-key:"
+  "--www-ciphers=[www-ciphers]:www-ciphers:"
+  "--smtp-sink-directory=[smtp-sink-directory]:smtp-sink-directory:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_run_defaults_added=0
+
+_shtab_mtaq_send_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  {-f,-r}"[envelope sender\; \<\> for the null sender\; default\: user\@host]:ADDRESS:"
+  "-F[the sender\'s full name, used if there is no From header]:NAME:"
+  "-t[also send to the To, Cc and Bcc addresses\; removes Bcc]"
+  {-i,-oi}"[do not treat a line with a single dot as the end of input]"
+  "-N[when to send DSNs\: never, or any of success,failure,delay]:WHEN:"
+  "-R[whether DSNs include the full message or only its headers]:full|hdrs:"
+  "-V[the envelope ID to include in DSNs]:ID:"
+  "-v[print the server\'s address and replies]"
+  "-b[m sends a message\; s speaks SMTP on standard input\; v verifies recipients\; p lists the queues\; i does nothing (mtaq has no aliases)]:MODE:"
+  "-q[retry deferred mail now\: -q for all, -qIID for a message, -qRDOMAIN for a domain]:WHAT:"
+  "--as-sendmail[behave as if invoked as sendmail\; see docs\/guide\/submitting-mail.md]"
+  "--server[the server to submit to\; default\: the local relay]:HOST[:PORT]:"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*)::recipient addresses\; the domain defaults to this host:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_send_defaults_added=0
+
+_shtab_mtaq_sender_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_sender_defaults_added=0
+
+_shtab_mtaq_sender_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--user[an SMTP AUTH user, or \* for each user without a rule]:NAME:"
+  "--token[an API token\'s name, or \* for each token without a rule]:NAME:"
+  "*--allow[an allowed envelope sender and From address\: an address, a domain, a wildcard, \{user\} or \{user\}\@example.com\; may be repeated\; default\: any]:SENDER:"
+  "--per-hour[maximum recipients in any hour\; default\: unlimited]:N:"
+  "--per-day[maximum recipients in any 24 hours\; default\: unlimited]:N:"
+  "*--allow-property[a routing property that messages may set\: ips, pool, route, smarthost, security, queues\; may be repeated\; default\: none]:NAME[=VALUE]:"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_sender_add_defaults_added=0
+
+_shtab_mtaq_sender_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_sender_list_defaults_added=0
+
+_shtab_mtaq_sender_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the ID of the sender permission, as shown by \`mtaq sender list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_sender_remove_defaults_added=0
+
+_shtab_mtaq_sender_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the ID of the sender permission, as shown by \`mtaq sender list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_sender_show_defaults_added=0
+
+_shtab_mtaq_sender_test_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--user[an SMTP AUTH user\; default\: a user without a rule]:NAME:"
+  "--token[an API token\'s name]:NAME:"
+  "(*):a sender address:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_sender_test_defaults_added=0
+
+_shtab_mtaq_sender_usage_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_sender_usage_defaults_added=0
+
+_shtab_mtaq_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_show_defaults_added=0
+
+_shtab_mtaq_show_connections_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_show_connections_defaults_added=0
+
+_shtab_mtaq_show_queues_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_show_queues_defaults_added=0
+
+_shtab_mtaq_show_sites_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--parked[also count the messages in the delay queues, by cause]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_show_sites_defaults_added=0
+
+_shtab_mtaq_sink_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "*--listen[address to listen on, or a range such as 127.0.0.2-9\:PORT\; may be repeated\; default\: 127.0.0.1\:2526]:IP:PORT:"
+  "*--listen-tls[like --listen, with implicit TLS]:IP:PORT:"
+  "--hostname[hostname in the greeting\; default\: sink.localhost]:NAME:"
+  "--maxsize[maximum message size\; default\: 512MB]:SIZE:"
+  "--maildir[store each message unchanged as a file in DIR\/new]:DIR:_files -/"
+  "--trial[like --maildir, but keep the last 1000 messages for the web console to show]:DIR:_files -/"
+  "--log[append a JSON line for each message to this file]:FILE:_files"
+  "--log-all[also log connections, rejections and faults]"
+  "--discard[do not store or print messages]"
+  "--certificate[offer STARTTLS with this PEM certificate]:FILE:_files"
+  "--key[the certificate\'s private key, if it is in a separate PEM file]:FILE:_files"
+  "--ca[write the CA certificate for the generated certificates to this file]:FILE:_files"
+  "*--script[a file of rules and settings, one per line\; may be repeated]:FILE:_files"
+  "*--rule[a single rule or setting, applied after any --script files\; may be repeated]:LINE:"
+  "*--texts[imitate a mailbox provider\'s rejection, such as gmail\:rate]:NAME:"
+  "*--reply[short for --rule \'STAGE\: ANSWER\']:STAGE=ANSWER:"
+  "*--drop[short for --rule \'STAGE\: drop\']:STAGE:"
+  "*--delay[short for --rule \'STAGE\: wait SECONDS\']:STAGE=SECONDS:"
+  "--percent[trigger each fault only N percent of the time\; default\: 100]:N:"
+  "--seed[with --percent, trigger faults at random using this seed, not at regular intervals]:N:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_sink_defaults_added=0
+
+_shtab_mtaq_source_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_source_defaults_added=0
+
+_shtab_mtaq_source_forget_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):a source IP, as shown by \`mtaq doctor\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_source_forget_defaults_added=0
+
+_shtab_mtaq_source_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_source_list_defaults_added=0
+
+_shtab_mtaq_source_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):an IP address of this host, or the public IP of the proxy:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_source_remove_defaults_added=0
+
+_shtab_mtaq_source_set_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--proxy[the SOCKS5 proxy that sends from this IP\; default port\: 1080]:HOST[:PORT]:"
+  "--username[the proxy username]:USER:"
+  "--password-file[a file that holds the proxy password, or - for standard input]:FILE:_files"
+  ":an IP address of this host, or the public IP of the proxy:"
+  ":the hostname for EHLO and the SMTP greeting:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_source_set_defaults_added=0
+
+_shtab_mtaq_status_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_status_defaults_added=0
+
+_shtab_mtaq_store_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_store_defaults_added=0
+
+_shtab_mtaq_store_check_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_store_check_defaults_added=0
+
+_shtab_mtaq_store_get_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the message\'s key property, as shown by \`mtaq queue peek QUEUE\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_store_get_defaults_added=0
+
+_shtab_mtaq_store_sweep_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_store_sweep_defaults_added=0
+
+_shtab_mtaq_suppress_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_suppress_defaults_added=0
+
+_shtab_mtaq_suppress_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--sender-domain[only messages with this envelope sender domain\; \<\> for the null sender]:DOMAIN:"
+  "--tag[only messages with this tag]:TAG:"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+  "(*):an address, a domain, or a wildcard\: \*.example.com, info\*\@example.com:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_suppress_add_defaults_added=0
+
+_shtab_mtaq_suppress_export_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_suppress_export_defaults_added=0
+
+_shtab_mtaq_suppress_import_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--encoding[the file\'s encoding, such as cp1252, if it is not UTF-8 or UTF-16]:NAME:"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+  ":a CSV file with the columns pattern,reason,expires,sender-domain,tag, or - for standard input:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_suppress_import_defaults_added=0
+
+_shtab_mtaq_suppress_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--limit[maximum number of entries\; default\: 1000]:N:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_suppress_list_defaults_added=0
+
+_shtab_mtaq_suppress_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--sender-domain[only messages with this envelope sender domain\; \<\> for the null sender]:DOMAIN:"
+  "--tag[only messages with this tag]:TAG:"
+  "(*):an address, a domain, or a wildcard\: \*.example.com, info\*\@example.com:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_suppress_remove_defaults_added=0
+
+_shtab_mtaq_suppress_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":a recipient address:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_suppress_show_defaults_added=0
+
+_shtab_mtaq_tail_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*)::search terms, such as event\:deferred site\:example -to\:ann\@:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_tail_defaults_added=0
+
+_shtab_mtaq_throttle_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_throttle_defaults_added=0
+
+_shtab_mtaq_throttle_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--source[only mail sent from this source IP]:IP:"
+  "--pool[only mail sent from this IP pool]:NAME:"
+  "--domain[only mail to this recipient domain\; \*.example.com matches all subdomains]:DOMAIN:"
+  "--site[only mail to domains that use this MX host\; \*.example.com matches any MX host in that domain]:SITE:"
+  "--messages[maximum messages per minute\; append \/s, \/h or \/d for another period]:RATE:"
+  "--burst[number of messages that may be sent at once after an idle period]:N:"
+  "--bytes[maximum message bytes per minute\; accepts KB, MB and GB]:SIZE:"
+  "--new-connections[maximum new connections per minute]:RATE:"
+  "--connections[maximum concurrent connections]:N:"
+  "--messages-per-connection[maximum messages per connection]:N:"
+  "--ready[maximum messages buffered in memory per process]:N:"
+  "--together[share the limits across all matching source IPs, destinations, or both]:together:(sources destinations both)"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_throttle_add_defaults_added=0
+
+_shtab_mtaq_throttle_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_throttle_list_defaults_added=0
+
+_shtab_mtaq_throttle_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the ID of the throttle, as shown by \`mtaq throttle list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_throttle_remove_defaults_added=0
+
+_shtab_mtaq_throttle_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the ID of the throttle, as shown by \`mtaq throttle list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_throttle_show_defaults_added=0
+
+_shtab_mtaq_throttle_test_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--source[the source IP]:IP:"
+  "*--pool[a pool that the source IP belongs to\; may be repeated]:NAME:"
+  "--domain[the recipient domain]:DOMAIN:"
+  "--site[the domain\'s MX hosts, separated by commas]:SITE:"
+  "--why[also show limits that are overridden, and why]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_throttle_test_defaults_added=0
+
+_shtab_mtaq_tls_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_tls_defaults_added=0
+
+_shtab_mtaq_tls_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--domain[only mail to this recipient domain\; \*.example.com matches all subdomains]:DOMAIN:"
+  "--site[only mail to domains that use this MX host\; \*.example.com matches any MX host in that domain]:SITE:"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+  ":a delivery-security value, or dane-only to require DANE:(optional opportunistic required verified dane-only)"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_tls_add_defaults_added=0
+
+_shtab_mtaq_tls_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_tls_list_defaults_added=0
+
+_shtab_mtaq_tls_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the ID of the TLS level, as shown by \`mtaq tls list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_tls_remove_defaults_added=0
+
+_shtab_mtaq_tls_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the ID of the TLS level, as shown by \`mtaq tls list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_tls_show_defaults_added=0
+
+_shtab_mtaq_tls_test_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--domain[the recipient domain]:DOMAIN:"
+  "--site[the domain\'s MX hosts, separated by commas]:SITE:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_tls_test_defaults_added=0
+
+_shtab_mtaq_token_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_token_defaults_added=0
+
+_shtab_mtaq_token_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "*--scope[a permission to grant\; may be repeated\; default\: view]:scopes:(view send inject content operate admin)"
+  "--sha256[SHA-256 digest of the token]:DIGEST:"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+  ":a name for the API client:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_token_add_defaults_added=0
+
+_shtab_mtaq_token_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_token_list_defaults_added=0
+
+_shtab_mtaq_token_make_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+  "*--scope[a permission to grant\; may be repeated\; default\: view]:scopes:(view send inject content operate admin)"
+  ":a name for the API client:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_token_make_defaults_added=0
+
+_shtab_mtaq_token_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the name of the token, as shown by \`mtaq token list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_token_remove_defaults_added=0
+
+_shtab_mtaq_token_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the name of the token, as shown by \`mtaq token list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_token_show_defaults_added=0
+
+_shtab_mtaq_trace_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--queues[also scan the outbox, delay and dead-letter queues, and your scripts\' own queues]"
+  "*--log[also search this log file]:FILE:_files"
+  "(*)::an address, an ID or other search terms:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_trace_defaults_added=0
+
+_shtab_mtaq_version_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_version_defaults_added=0
+
+_shtab_mtaq_warm_up_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_warm_up_defaults_added=0
+
+_shtab_mtaq_warm_up_add_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--source[only mail sent from this source IP]:IP:"
+  "--pool[only mail sent from this IP pool]:NAME:"
+  "--domain[only mail to this recipient domain\; \*.example.com matches all subdomains]:DOMAIN:"
+  "--site[only mail to domains that use this MX host\; \*.example.com matches any MX host in that domain]:SITE:"
+  "--starts[the first day, in UTC\; default\: today]:DAY:"
+  "--steps[message caps for day 1, day 2 and so on\; the last one repeats]:N,N,…:"
+  "--first[the cap on the first day (instead of --steps)]:N:"
+  "--growth[the daily growth factor\: a number, or a preset\: double (2), steady (1.5) or gentle (1.2)]:FACTOR:"
+  "--to[the final daily cap]:N:"
+  "--then-unlimited[remove the cap after the last step]"
+  "--reason[a comment, shown when the rules are listed]:TEXT:"
+  {--expires,--for}"[when the rule expires\: a UTC time or a duration (10m, 2h, 1d or seconds)\; default\: never]:WHEN:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_warm_up_add_defaults_added=0
+
+_shtab_mtaq_warm_up_list_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_warm_up_list_defaults_added=0
+
+_shtab_mtaq_warm_up_remove_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "(*):the ID of the warm-up, as shown by \`mtaq warm-up list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_warm_up_remove_defaults_added=0
+
+_shtab_mtaq_warm_up_show_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":the ID of the warm-up, as shown by \`mtaq warm-up list\`:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_warm_up_show_defaults_added=0
+
+
+_shtab_mtaq() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->mtaq'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_defaults_added )); then
+    if (( ${_shtab_mtaq_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_options+=(': :_shtab_mtaq_commands' '*::: :->mtaq')
     fi
+    _shtab_mtaq_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_options
+
+  case $state in
+    mtaq)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq-$line[1]:"
+      case $line[1] in
+        block) _shtab_mtaq_block ;;
+        cancel) _arguments -C -s $_shtab_mtaq_cancel_options ;;
+        check-auth) _arguments -C -s $_shtab_mtaq_check_auth_options ;;
+        check-domain) _arguments -C -s $_shtab_mtaq_check_domain_options ;;
+        check-message) _arguments -C -s $_shtab_mtaq_check_message_options ;;
+        completion) _arguments -C -s $_shtab_mtaq_completion_options ;;
+        config) _shtab_mtaq_config ;;
+        console) _arguments -C -s $_shtab_mtaq_console_options ;;
+        deliver) _arguments -C -s $_shtab_mtaq_deliver_options ;;
+        dkim) _shtab_mtaq_dkim ;;
+        dns-override) _shtab_mtaq_dns_override ;;
+        doctor) _arguments -C -s $_shtab_mtaq_doctor_options ;;
+        flood) _shtab_mtaq_flood ;;
+        flush) _arguments -C -s $_shtab_mtaq_flush_options ;;
+        force-error) _shtab_mtaq_force_error ;;
+        health) _arguments -C -s $_shtab_mtaq_health_options ;;
+        help) _arguments -C -s $_shtab_mtaq_help_options ;;
+        init) _arguments -C -s $_shtab_mtaq_init_options ;;
+        inject) _arguments -C -s $_shtab_mtaq_inject_options ;;
+        local) _shtab_mtaq_local ;;
+        pause) _shtab_mtaq_pause ;;
+        pool) _shtab_mtaq_pool ;;
+        queue) _shtab_mtaq_queue ;;
+        receive) _arguments -C -s $_shtab_mtaq_receive_options ;;
+        reload) _arguments -C -s $_shtab_mtaq_reload_options ;;
+        render) _arguments -C -s $_shtab_mtaq_render_options ;;
+        requeue) _arguments -C -s $_shtab_mtaq_requeue_options ;;
+        resend) _arguments -C -s $_shtab_mtaq_resend_options ;;
+        response) _shtab_mtaq_response ;;
+        resume) _arguments -C -s $_shtab_mtaq_resume_options ;;
+        rewrite) _shtab_mtaq_rewrite ;;
+        route) _shtab_mtaq_route ;;
+        run) _arguments -C -s $_shtab_mtaq_run_options ;;
+        send) _arguments -C -s $_shtab_mtaq_send_options ;;
+        sender) _shtab_mtaq_sender ;;
+        show) _shtab_mtaq_show ;;
+        sink) _arguments -C -s $_shtab_mtaq_sink_options ;;
+        source) _shtab_mtaq_source ;;
+        status) _arguments -C -s $_shtab_mtaq_status_options ;;
+        store) _shtab_mtaq_store ;;
+        suppress) _shtab_mtaq_suppress ;;
+        tail) _arguments -C -s $_shtab_mtaq_tail_options ;;
+        throttle) _shtab_mtaq_throttle ;;
+        tls) _shtab_mtaq_tls ;;
+        token) _shtab_mtaq_token ;;
+        trace) _arguments -C -s $_shtab_mtaq_trace_options ;;
+        version) _arguments -C -s $_shtab_mtaq_version_options ;;
+        warm-up) _shtab_mtaq_warm_up ;;
+      esac
+  esac
 }
+
+_shtab_mtaq_block() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->block'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_block_defaults_added )); then
+    if (( ${_shtab_mtaq_block_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_block_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_block_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_block_options+=(': :_shtab_mtaq_block_commands' '*::: :->block')
+    fi
+    _shtab_mtaq_block_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_block_options
+
+  case $state in
+    block)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_block-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_block_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_block_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_block_remove_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_config() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->config'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_config_defaults_added )); then
+    if (( ${_shtab_mtaq_config_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_config_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_config_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_config_options+=(': :_shtab_mtaq_config_commands' '*::: :->config')
+    fi
+    _shtab_mtaq_config_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_config_options
+
+  case $state in
+    config)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_config-$line[1]:"
+      case $line[1] in
+        check) _arguments -C -s $_shtab_mtaq_config_check_options ;;
+        docs) _arguments -C -s $_shtab_mtaq_config_docs_options ;;
+        example) _arguments -C -s $_shtab_mtaq_config_example_options ;;
+        show) _arguments -C -s $_shtab_mtaq_config_show_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_dkim() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->dkim'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_dkim_defaults_added )); then
+    if (( ${_shtab_mtaq_dkim_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_dkim_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_dkim_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_dkim_options+=(': :_shtab_mtaq_dkim_commands' '*::: :->dkim')
+    fi
+    _shtab_mtaq_dkim_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_dkim_options
+
+  case $state in
+    dkim)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_dkim-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_dkim_add_options ;;
+        generate) _arguments -C -s $_shtab_mtaq_dkim_generate_options ;;
+        list) _arguments -C -s $_shtab_mtaq_dkim_list_options ;;
+        record) _arguments -C -s $_shtab_mtaq_dkim_record_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_dkim_remove_options ;;
+        reveal) _arguments -C -s $_shtab_mtaq_dkim_reveal_options ;;
+        show) _arguments -C -s $_shtab_mtaq_dkim_show_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_dns_override() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->dns-override'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_dns_override_defaults_added )); then
+    if (( ${_shtab_mtaq_dns_override_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_dns_override_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_dns_override_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_dns_override_options+=(': :_shtab_mtaq_dns_override_commands' '*::: :->dns-override')
+    fi
+    _shtab_mtaq_dns_override_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_dns_override_options
+
+  case $state in
+    dns-override)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_dns_override-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_dns_override_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_dns_override_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_dns_override_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_dns_override_show_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_flood() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->flood'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_flood_defaults_added )); then
+    if (( ${_shtab_mtaq_flood_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_flood_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_flood_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_flood_options+=(': :_shtab_mtaq_flood_commands' '*::: :->flood')
+    fi
+    _shtab_mtaq_flood_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_flood_options
+
+  case $state in
+    flood)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_flood-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_flood_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_flood_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_flood_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_flood_show_options ;;
+        test) _arguments -C -s $_shtab_mtaq_flood_test_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_force_error() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->force-error'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_force_error_defaults_added )); then
+    if (( ${_shtab_mtaq_force_error_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_force_error_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_force_error_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_force_error_options+=(': :_shtab_mtaq_force_error_commands' '*::: :->force-error')
+    fi
+    _shtab_mtaq_force_error_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_force_error_options
+
+  case $state in
+    force-error)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_force_error-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_force_error_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_force_error_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_force_error_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_force_error_show_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_local() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->local'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_local_defaults_added )); then
+    if (( ${_shtab_mtaq_local_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_local_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_local_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_local_options+=(': :_shtab_mtaq_local_commands' '*::: :->local')
+    fi
+    _shtab_mtaq_local_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_local_options
+
+  case $state in
+    local)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_local-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_local_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_local_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_local_remove_options ;;
+        test) _arguments -C -s $_shtab_mtaq_local_test_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_pause() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->pause'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_pause_defaults_added )); then
+    if (( ${_shtab_mtaq_pause_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_pause_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_pause_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_pause_options+=(': :_shtab_mtaq_pause_commands' '*::: :->pause')
+    fi
+    _shtab_mtaq_pause_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_pause_options
+
+  case $state in
+    pause)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_pause-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_pause_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_pause_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_pause_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_pause_show_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_pool() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->pool'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_pool_defaults_added )); then
+    if (( ${_shtab_mtaq_pool_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_pool_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_pool_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_pool_options+=(': :_shtab_mtaq_pool_commands' '*::: :->pool')
+    fi
+    _shtab_mtaq_pool_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_pool_options
+
+  case $state in
+    pool)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_pool-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_pool_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_pool_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_pool_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_pool_show_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_queue() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->queue'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_queue_defaults_added )); then
+    if (( ${_shtab_mtaq_queue_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_queue_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_queue_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_queue_options+=(': :_shtab_mtaq_queue_commands' '*::: :->queue')
+    fi
+    _shtab_mtaq_queue_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_queue_options
+
+  case $state in
+    queue)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_queue-$line[1]:"
+      case $line[1] in
+        export) _arguments -C -s $_shtab_mtaq_queue_export_options ;;
+        import) _arguments -C -s $_shtab_mtaq_queue_import_options ;;
+        list) _arguments -C -s $_shtab_mtaq_queue_list_options ;;
+        move) _arguments -C -s $_shtab_mtaq_queue_move_options ;;
+        peek) _arguments -C -s $_shtab_mtaq_queue_peek_options ;;
+        purge) _arguments -C -s $_shtab_mtaq_queue_purge_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_response() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->response'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_response_defaults_added )); then
+    if (( ${_shtab_mtaq_response_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_response_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_response_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_response_options+=(': :_shtab_mtaq_response_commands' '*::: :->response')
+    fi
+    _shtab_mtaq_response_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_response_options
+
+  case $state in
+    response)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_response-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_response_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_response_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_response_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_response_show_options ;;
+        test) _arguments -C -s $_shtab_mtaq_response_test_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_rewrite() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->rewrite'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_rewrite_defaults_added )); then
+    if (( ${_shtab_mtaq_rewrite_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_rewrite_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_rewrite_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_rewrite_options+=(': :_shtab_mtaq_rewrite_commands' '*::: :->rewrite')
+    fi
+    _shtab_mtaq_rewrite_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_rewrite_options
+
+  case $state in
+    rewrite)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_rewrite-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_rewrite_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_rewrite_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_rewrite_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_rewrite_show_options ;;
+        test) _arguments -C -s $_shtab_mtaq_rewrite_test_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_route() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->route'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_route_defaults_added )); then
+    if (( ${_shtab_mtaq_route_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_route_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_route_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_route_options+=(': :_shtab_mtaq_route_commands' '*::: :->route')
+    fi
+    _shtab_mtaq_route_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_route_options
+
+  case $state in
+    route)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_route-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_route_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_route_list_options ;;
+        providers) _arguments -C -s $_shtab_mtaq_route_providers_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_route_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_route_show_options ;;
+        test) _arguments -C -s $_shtab_mtaq_route_test_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_sender() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->sender'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_sender_defaults_added )); then
+    if (( ${_shtab_mtaq_sender_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_sender_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_sender_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_sender_options+=(': :_shtab_mtaq_sender_commands' '*::: :->sender')
+    fi
+    _shtab_mtaq_sender_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_sender_options
+
+  case $state in
+    sender)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_sender-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_sender_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_sender_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_sender_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_sender_show_options ;;
+        test) _arguments -C -s $_shtab_mtaq_sender_test_options ;;
+        usage) _arguments -C -s $_shtab_mtaq_sender_usage_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_show() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->show'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_show_defaults_added )); then
+    if (( ${_shtab_mtaq_show_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_show_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_show_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_show_options+=(': :_shtab_mtaq_show_commands' '*::: :->show')
+    fi
+    _shtab_mtaq_show_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_show_options
+
+  case $state in
+    show)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_show-$line[1]:"
+      case $line[1] in
+        connections) _arguments -C -s $_shtab_mtaq_show_connections_options ;;
+        queues) _arguments -C -s $_shtab_mtaq_show_queues_options ;;
+        sites) _arguments -C -s $_shtab_mtaq_show_sites_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_source() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->source'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_source_defaults_added )); then
+    if (( ${_shtab_mtaq_source_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_source_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_source_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_source_options+=(': :_shtab_mtaq_source_commands' '*::: :->source')
+    fi
+    _shtab_mtaq_source_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_source_options
+
+  case $state in
+    source)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_source-$line[1]:"
+      case $line[1] in
+        forget) _arguments -C -s $_shtab_mtaq_source_forget_options ;;
+        list) _arguments -C -s $_shtab_mtaq_source_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_source_remove_options ;;
+        set) _arguments -C -s $_shtab_mtaq_source_set_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_store() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->store'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_store_defaults_added )); then
+    if (( ${_shtab_mtaq_store_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_store_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_store_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_store_options+=(': :_shtab_mtaq_store_commands' '*::: :->store')
+    fi
+    _shtab_mtaq_store_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_store_options
+
+  case $state in
+    store)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_store-$line[1]:"
+      case $line[1] in
+        check) _arguments -C -s $_shtab_mtaq_store_check_options ;;
+        get) _arguments -C -s $_shtab_mtaq_store_get_options ;;
+        sweep) _arguments -C -s $_shtab_mtaq_store_sweep_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_suppress() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->suppress'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_suppress_defaults_added )); then
+    if (( ${_shtab_mtaq_suppress_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_suppress_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_suppress_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_suppress_options+=(': :_shtab_mtaq_suppress_commands' '*::: :->suppress')
+    fi
+    _shtab_mtaq_suppress_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_suppress_options
+
+  case $state in
+    suppress)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_suppress-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_suppress_add_options ;;
+        export) _arguments -C -s $_shtab_mtaq_suppress_export_options ;;
+        import) _arguments -C -s $_shtab_mtaq_suppress_import_options ;;
+        list) _arguments -C -s $_shtab_mtaq_suppress_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_suppress_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_suppress_show_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_throttle() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->throttle'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_throttle_defaults_added )); then
+    if (( ${_shtab_mtaq_throttle_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_throttle_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_throttle_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_throttle_options+=(': :_shtab_mtaq_throttle_commands' '*::: :->throttle')
+    fi
+    _shtab_mtaq_throttle_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_throttle_options
+
+  case $state in
+    throttle)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_throttle-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_throttle_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_throttle_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_throttle_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_throttle_show_options ;;
+        test) _arguments -C -s $_shtab_mtaq_throttle_test_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_tls() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->tls'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_tls_defaults_added )); then
+    if (( ${_shtab_mtaq_tls_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_tls_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_tls_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_tls_options+=(': :_shtab_mtaq_tls_commands' '*::: :->tls')
+    fi
+    _shtab_mtaq_tls_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_tls_options
+
+  case $state in
+    tls)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_tls-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_tls_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_tls_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_tls_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_tls_show_options ;;
+        test) _arguments -C -s $_shtab_mtaq_tls_test_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_token() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->token'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_token_defaults_added )); then
+    if (( ${_shtab_mtaq_token_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_token_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_token_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_token_options+=(': :_shtab_mtaq_token_commands' '*::: :->token')
+    fi
+    _shtab_mtaq_token_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_token_options
+
+  case $state in
+    token)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_token-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_token_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_token_list_options ;;
+        make) _arguments -C -s $_shtab_mtaq_token_make_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_token_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_token_show_options ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_warm_up() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->warm-up'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_warm_up_defaults_added )); then
+    if (( ${_shtab_mtaq_warm_up_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_warm_up_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_warm_up_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_warm_up_options+=(': :_shtab_mtaq_warm_up_commands' '*::: :->warm-up')
+    fi
+    _shtab_mtaq_warm_up_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_warm_up_options
+
+  case $state in
+    warm-up)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_warm_up-$line[1]:"
+      case $line[1] in
+        add) _arguments -C -s $_shtab_mtaq_warm_up_add_options ;;
+        list) _arguments -C -s $_shtab_mtaq_warm_up_list_options ;;
+        remove) _arguments -C -s $_shtab_mtaq_warm_up_remove_options ;;
+        show) _arguments -C -s $_shtab_mtaq_warm_up_show_options ;;
+      esac
+  esac
+}
+
+
+
+typeset -A opt_args
 
 if [[ ${funcstack[1]} == _mtaq ]]; then
-    _mtaq "$@"
+  _shtab_mtaq "$@"
 else
-    compdef _mtaq mtaq
+  compdef _shtab_mtaq mtaq
 fi

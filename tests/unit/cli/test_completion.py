@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import shutil
 import subprocess
+from importlib.resources import files
 
 import pytest
 
@@ -21,14 +22,25 @@ SHELLS = {
         _mtaq
         printf '%s\\n' "${COMPREPLY[@]}"
     """,
-    "zsh": """
-        compdef() { : }
-        _describe() { print -l -- ${(@P)2%%:*} }
-        _files() { : }
-        source $1
-        words=("${(@Q)${(z)2}}")
-        CURRENT=${#words}
-        _mtaq
+    # Completion only works in the line editor, so this types the line into a second zsh and records its matches.
+    "zsh": r"""
+        print -r -- '
+            autoload -U compinit && compinit -u -D
+            source ./completion
+            compadd() {
+                local -a matches
+                (( ${@[(I)-[ADO]]} )) || builtin compadd -O matches "$@"
+                print -rl -- $matches >>matches
+                builtin compadd "$@"
+            }
+            zle-line-init() { LBUFFER=$line; zle complete-word; exit }
+            zle -N zle-line-init
+        ' >.zshrc
+        export line=${2%\'\'} TERM=vt100
+        zmodload zsh/zpty
+        zpty shell zsh --no-globalrcs -i
+        zpty -r shell >/dev/null
+        cat matches
     """,
     "fish": """
         source $argv[1]
@@ -49,6 +61,10 @@ SHELLS = {
         ("mtaq --config /dev/null pool ''", {"add", "list", "remove"}, {"run", "--json"}),
         ("mtaq pool add news --", {"--json", "--expires", "--config"}, {"add", "--smtp-port="}),
         ("mtaq run --smtp-", {"--smtp-port=", "--smtp-range="}, {"--json"}),
+        ("mtaq config check --smtp-", {"--smtp-port="}, {"--json"}),
+        ("mtaq run --config ''", {"mtaq.conf"}, {"run"}),
+        ("mtaq --config mt", {"mtaq.conf"}, {"run"}),
+        ("mtaq inject mt", {"mtaq.conf"}, {"run"}),
         ("mtaq completion ''", {"bash", "zsh", "fish"}, {"--config"}),
     ],
 )
@@ -59,11 +75,27 @@ def test_shell_completes_commands_subcommands_and_options(capsys, tmp_path, shel
     assert main(["completion", shell]) == 0
     script = tmp_path / "completion"
     script.write_text(capsys.readouterr().out)
+    (tmp_path / "mtaq.conf").touch()
     command = [program, "-c", SHELLS[shell], *([] if shell == "fish" else [shell]), str(script), line]
     done = subprocess.run(
-        command, capture_output=True, text=True, check=True, env={"HOME": str(tmp_path), "PATH": "/usr/bin:/bin"}
+        command,
+        capture_output=True,
+        text=True,
+        check=True,
+        cwd=tmp_path,
+        env={"HOME": str(tmp_path), "PATH": "/usr/bin:/bin"},
     )
     assert done.stderr == "", shlex.join(command)
     found = set(done.stdout.split())
+    if shell == "zsh":  # it adds the equals sign as a suffix
+        included = {word.removesuffix("=") for word in included}
+        excluded = {word.removesuffix("=") for word in excluded}
     assert included <= found
     assert not excluded & found
+
+
+def test_bash_completes_subcommands_after_option_with_equals_sign():
+    """Readline splits words at an equals sign."""
+    script = files("mtaq") / "share" / "completion.bash"
+    command = ["bash", "-c", SHELLS["bash"], "bash", str(script), "mtaq --config = /dev/null pool ''"]
+    assert "add" in subprocess.check_output(command, text=True).split()
