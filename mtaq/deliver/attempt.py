@@ -27,7 +27,6 @@ from mtaq.deliver.routing.lookups import SlowLookupLimiter
 from mtaq.deliver.routing.router import Route, Router
 from mtaq.deliver.routing.sender import is_sender_fixed, replace_sender
 from mtaq.deliver.rules import DeliveryRules
-from mtaq.deliver.scheduler.dispatch import ShuttingDown
 from mtaq.deliver.scheduler.ready import JobResult, RulesChanged
 from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.sources import SourceRotation
@@ -36,7 +35,7 @@ from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.feedback.tokens import mask_return_paths
 from mtaq.mime.fold import shorten_long_lines
-from mtaq.model.errors import BadMessage, ClaimConflict, OutOfFiles, StoreError
+from mtaq.model.errors import BadMessage, ClaimConflict, OutOfFiles, ShuttingDown, StoreError
 from mtaq.model.message import OutboxMessage
 from mtaq.model.records import replace
 from mtaq.smtp.client_commands import OnContent, Transaction

@@ -28,8 +28,8 @@ from mtaq.deliver.preparation import DeliveryAttempt, MessagePreparer, NotDue
 from mtaq.deliver.report import DeliveryLogger
 from mtaq.deliver.results import ResultPublisher
 from mtaq.deliver.routing.hosts import ClusterHosts
-from mtaq.deliver.scheduler.dispatch import Dispatcher, ShuttingDown
-from mtaq.model.errors import BadMessage, ClaimConflict
+from mtaq.deliver.scheduler.dispatch import Dispatcher
+from mtaq.model.errors import BadMessage, ClaimConflict, ShuttingDown
 from mtaq.model.outcome import AttemptOutcome, Deferred, Outcome, Parked
 from mtaq.model.queue_message import QueueDelivery
 from mtaq.state.rule_set import LiveRules

@@ -49,10 +49,9 @@ from mtaq.deliver.claimed import ClaimedMessage, is_first_delivery
 from mtaq.deliver.journal import Claim, DeliveryJournal, DuplicateRisk, EarlierAttempt
 from mtaq.deliver.journal_codec import get_copy_number, get_outcome_name, summarize_entry
 from mtaq.deliver.other_instances import UnsharedPeers
-from mtaq.deliver.scheduler.dispatch import ShuttingDown
 from mtaq.localdb.claims import Claims
 from mtaq.localdb.journal import Journal, JournalEntry
-from mtaq.model.errors import BadMessage, BrokerUnavailable, ClaimConflict
+from mtaq.model.errors import BadMessage, BrokerUnavailable, ClaimConflict, ShuttingDown
 from mtaq.model.queue_message import QueueDelivery
 from mtaq.telemetry.event_types import DELIVERY_UNCERTAIN
 from mtaq.telemetry.events import EventLog

@@ -107,6 +107,10 @@ class ClaimConflict(MtaqError):
     """Another process may be handling the message, so this one must not send it."""
 
 
+class ShuttingDown(Exception):
+    """No attempt was made: the worker is stopping or lost the broker, or no connection slot became free in time."""
+
+
 class ResolverError(MtaqError):
     """A DNS lookup returned no usable answer."""
 

@@ -53,6 +53,7 @@ from mtaq.deliver.scheduler.resend import Resend, needs_new_connection, plan_res
 from mtaq.deliver.scheduler.slots import SlotQueue
 from mtaq.deliver.stored_body import MEMORY_WAIT_S, NoMemoryForBody
 from mtaq.deliver.tls.policy import TlsRequirement
+from mtaq.model.errors import ShuttingDown
 from mtaq.net.slots import ConnectionSlots
 from mtaq.smtp.client_commands import Transaction
 from mtaq.state.rules.throttle import NO_LIMITS, EffectiveLimits
@@ -73,10 +74,6 @@ RECHECK_DEBOUNCE_S: Final = 0.1
 
 CONNECTIONS: Final = gauge("mtaq_delivery_connections", "Outbound SMTP connections, including those being opened.")
 READY: Final = gauge("mtaq_delivery_ready", "Routed messages waiting for a connection or a rate limit.")
-
-
-class ShuttingDown(Exception):
-    """The job never started: the dispatcher is stopping, or no connection slot became free in time."""
 
 
 @dataclass(slots=True)

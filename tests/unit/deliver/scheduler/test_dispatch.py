@@ -15,11 +15,12 @@ from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler import connection_limiter, dispatch, pool, ready
 from mtaq.deliver.scheduler import slots as slot_queue
-from mtaq.deliver.scheduler.dispatch import Dispatcher, ShuttingDown
+from mtaq.deliver.scheduler.dispatch import Dispatcher
 from mtaq.deliver.scheduler.ready import JobResult, RulesChanged
 from mtaq.deliver.tls.policy import TlsRequirement
 from mtaq.model.address import Address
 from mtaq.model.dns import MxHost
+from mtaq.model.errors import ShuttingDown
 from mtaq.smtp.client_commands import PeerExtensions, Transaction
 from mtaq.state.rules.throttle import EffectiveLimits, Limit
 from mtaq.state.rules.warm_up import DailyCap
