@@ -17,6 +17,7 @@ from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.feedback.classify import classify_report, list_reported_recipients
 from mtaq.feedback.sealing import PropertySealer
+from mtaq.limits.deadlines import scale_deadline
 from mtaq.reports import Report
 from mtaq.state.blocking import start_in_thread
 from mtaq.storage import catalogue
@@ -99,7 +100,7 @@ class UnverifiedLinker:
         """Return a delivery event of the one copy that *link* is about, and the CPU time of the search."""
         started_at = time.thread_time()
         try:
-            events = HistorySearch(self._directory, timeout_s=SEARCH_TIMEOUT_S).find(
+            events = HistorySearch(self._directory, timeout_s=scale_deadline(SEARCH_TIMEOUT_S)).find(
                 [id for id in (link["header_id"], link["original_id"]) if id],
                 shares=("mail",),
                 matches=lambda event: str(event.get("event")).startswith("delivery.") and is_quoted(event, link),
