@@ -53,9 +53,9 @@ class _Test:
 class _Clock(selectors.DefaultSelector):
     """A selector that keeps the time: the loop passes it the delay until the next timer."""
 
-    def __init__(self) -> None:
+    def __init__(self, now: float) -> None:
         super().__init__()
-        self.now = time.monotonic()
+        self.now = now
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         self.now += _TICK_S
@@ -73,10 +73,10 @@ class _Clock(selectors.DefaultSelector):
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """An event loop whose clock advances only while it is idle."""
+    """An event loop whose clock advances only while it is idle. By default, it starts at ``time.monotonic()``."""
 
-    def __init__(self) -> None:
-        self._clock = _Clock()
+    def __init__(self, start_s: float | None = None) -> None:
+        self._clock = _Clock(time.monotonic() if start_s is None else start_s)
         super().__init__(self._clock)
 
     def time(self) -> float:

@@ -1,10 +1,9 @@
-"""Real dispatchers and share agents on a simulated clock, with fakes for the database, the broker and the site."""
+"""Real dispatchers and share agents on the virtual clock, with fakes for the database, the broker and the site."""
 
 import asyncio
 import contextlib
 import itertools
 import random
-import selectors
 from bisect import bisect_left
 from types import SimpleNamespace
 
@@ -25,6 +24,7 @@ from mtaq.state.rules.throttle import EffectiveLimits, Limit
 from mtaq.telemetry.events import EventLog
 from tests.conftest import LONG
 from tests.support.delivery import START, Lines, options
+from tests.support.virtual_time import VirtualTimeLoop
 from tests.unit.deliver.scheduler.test_dispatch import ACCEPTED, FakeConnection, FakeOpener, site
 
 pytestmark = [pytest.mark.plain, pytest.mark.slow]  # plain: its connections are fakes
@@ -34,23 +34,6 @@ TRANSACTION = Transaction(reverse_path=None, forward_paths=(Address("bob", "exam
 CONNECT_S, TRANSACTION_S = 1.0, 0.01
 #: The last messages of a backlog return from the delay queues with gaps, which lowers the average of a short one.
 BACKLOG_MINUTES = 4 if LONG else 1.5
-
-
-class SimulatedClock(selectors.SelectSelector):
-    """Jumps to the event loop's next timer instead of waiting for it."""
-
-    now = 1000.0
-
-    def select(self, timeout=None):
-        self.now += timeout
-        return []
-
-
-def simulated_loop():
-    clock = SimulatedClock()
-    loop = asyncio.SelectorEventLoop(clock)
-    loop.time = lambda: clock.now
-    return loop
 
 
 class MemoryStore:
@@ -180,7 +163,8 @@ def test_instances_sharing_connections_reach_but_do_not_exceed_rate_limit(
     cap = Limit(connections, b"open") if is_throttle else None
     limits = EffectiveLimits(connections=cap, **{f"{unit}_per_minute": rate})
     settings = options() if is_throttle else options(delivery_connections_per_site=connections)
-    with asyncio.Runner(loop_factory=simulated_loop) as runner:
+    # A fixed start makes every run the same.
+    with asyncio.Runner(loop_factory=lambda: VirtualTimeLoop(start_s=1000.0)) as runner:
         opener = runner.run(send_backlog(tmp_path, limits, int(per_minute * BACKLOG_MINUTES), names, settings))
     times = opener.arrivals
     assert opener.peak_connections == connections
