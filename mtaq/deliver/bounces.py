@@ -54,6 +54,7 @@ class DsnMessage(NamedTuple):
 
 
 def plan_dsn(
+    dsn_type: DsnType,
     outcome: AttemptOutcome,
     result: AttemptResult,
     claimed: ClaimedMessage,
@@ -63,11 +64,8 @@ def plan_dsn(
     names: DeliveryNames,
     now: datetime,
 ) -> DsnFields | None:
-    """Return the DSN fields to save in the journal, or ``None`` if no DSN is needed."""
+    """Return the DSN fields to save in the journal, or ``None`` if the DSN cannot or may not be sent."""
     message = claimed.message
-    dsn_type = _select_type(outcome, result, message, options, now)
-    if dsn_type is None:
-        return None
     # An operator who asks for a bounce gets one, even if failures normally go only to a result queue.
     queue = message.queues.get("dsn", names.dsn or (names.outbox if result.reason == CANCELLED else None))
     if queue is None or not _is_valid_address(message.envelope):
@@ -96,9 +94,10 @@ def plan_dsn(
     return cast(DsnFields, {name: text[:MAX_TEXT_CHARS] for name, text in dsn.items() if isinstance(text, str)})
 
 
-def _select_type(
+def select_dsn_type(
     outcome: AttemptOutcome, result: AttemptResult, message: OutboxMessage, options: DeliverOptions, now: datetime
 ) -> DsnType | None:
+    """Return the type of DSN that the sender has asked to get for this outcome, if any."""
     if not message.envelope or result.suppress_dsn:
         return None
     notify_conditions = message.dsn.notify or options.dsn_notify

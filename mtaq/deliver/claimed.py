@@ -60,10 +60,9 @@ class ClaimedMessage:
     def is_in_history(self) -> bool:
         """Whether it was already saved in the message history when it was first consumed."""
         headers = self.delivery.headers
-        if UNRECORDED_HEADER.is_in(headers):
-            return False
         was_scheduled = self.message.due_at is not None and REDELIVERED_HEADER.is_in(headers)
-        return self.message.attempts > 0 or PARKED_UNTIL_HEADER.is_in(headers) or was_scheduled
+        was_consumed = self.message.attempts > 0 or PARKED_UNTIL_HEADER.is_in(headers) or was_scheduled
+        return was_consumed and not UNRECORDED_HEADER.is_in(headers)
 
     @property
     def may_have_other_key(self) -> bool:

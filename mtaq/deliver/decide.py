@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult
-from mtaq.deliver.bounces import plan_dsn
+from mtaq.deliver.bounces import plan_dsn, select_dsn_type
 from mtaq.deliver.classify import MAX_RETRY_S, build_outcome
 from mtaq.deliver.combine import count_copies
 from mtaq.deliver.delays.parking import Postponed, build_parking_headers
@@ -52,10 +52,10 @@ def decide_outcome(
     if isinstance(outcome, Delivered):
         outcome.result["recipient"] = claimed.message.recipient  # before any rewrite rule
     outcome.changes = result.changes or None
-    dsn = plan_dsn(outcome, result, claimed, schedule, options=options, names=names, now=now)
-    if dsn is not None:
-        outcome.dsn = dsn
-        outcome.result["notice"] = dsn["kind"]
+    if (dsn_type := select_dsn_type(outcome, result, claimed.message, options, now)) is not None:
+        outcome.dsn = plan_dsn(dsn_type, outcome, result, claimed, schedule, options=options, names=names, now=now)
+        if outcome.dsn is not None:
+            outcome.result["notice"] = dsn_type
     return outcome
 
 

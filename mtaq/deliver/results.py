@@ -41,7 +41,7 @@ from mtaq.model.copies import CopyIdentity, identify_body
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TooLarge, UnconfirmedPublish
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import apply_outbox_changes
-from mtaq.model.outcome import AttemptOutcome, Deferred, Delivered, DsnFields, Outcome, Parked
+from mtaq.model.outcome import AttemptOutcome, Deferred, Delivered, DsnFields, Failed, Outcome, Parked
 from mtaq.model.queue_message import DSN_TYPE, QueueDelivery, QueueMessage
 from mtaq.telemetry.event_types import DELIVERY_HELD, OUTBOX_DEAD
 from mtaq.telemetry.events import EventLog
@@ -99,7 +99,7 @@ class ResultPublisher:
             unpublished.append(await self._publish_retry(claimed_message, outcome))
         if outcome.dsn is not None:
             unpublished.append(await self._publish_dsn(claimed_message, outcome, outcome.dsn))
-        if is_undeliverable_bounce(claimed_message.message, outcome):
+        if isinstance(outcome, Failed) and is_undeliverable_bounce(claimed_message.message, outcome):
             dead_bounce = build_dead_bounce(claimed_message)
             reason = f"undeliverable bounce: {outcome.result['description']}"
             unpublished.append(await self._dead_letter_follow_up(claimed_message, dead_bounce, reason))

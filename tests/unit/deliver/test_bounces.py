@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.deliver.attempt_result import AttemptResult, PeerInfo, result_from_reply
-from mtaq.deliver.bounces import DsnMessage, build_dsn, plan_dsn
+from mtaq.deliver.bounces import DsnMessage, build_dsn, plan_dsn, select_dsn_type
 from mtaq.deliver.claimed import ClaimedMessage
 from mtaq.deliver.classify import build_outcome
 from mtaq.deliver.delays.schedule import Schedule
@@ -39,7 +39,10 @@ def outcome_of(message: dict[str, Any], attempt_result: AttemptResult, **changes
     )
     identity = identify_body("order-1", b"{}")
     claimed = ClaimedMessage(None, identity, identity.key, decoded, 0)
-    outcome.dsn = plan_dsn(outcome, attempt_result, claimed, SCHEDULE, options=selected, names=NAMES, now=START)
+    dsn_type = select_dsn_type(outcome, attempt_result, decoded, selected, START)
+    outcome.dsn = plan_dsn(
+        dsn_type, outcome, attempt_result, claimed, SCHEDULE, options=selected, names=NAMES, now=START
+    )
     assert outcome.dsn is not None
     return decode_outcome(orjson.loads(orjson.dumps(encode_entry(claimed, outcome))))
 
