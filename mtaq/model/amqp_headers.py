@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Every AMQP header that mtaq sets: its name, type and meaning, and the transitions that it survives.
 
 Code that republishes a message starts from ``Transition.keep_headers`` and adds its own. Any program can publish to the
