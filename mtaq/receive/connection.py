@@ -5,19 +5,20 @@ Protocol rules live in ``mtaq.smtp.server_session``, access control in ``receive
 message handling in ``receive.intake``. At most one task runs per connection. Meanwhile input is buffered up to a limit,
 after which reading pauses.
 
-The service owns that task, so it completes even if the client disconnects. Unexpected errors get a transient reply.
+The server owns that task, so it completes even if the client disconnects. Unexpected errors get a transient reply.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from mtaq.limits.memory import MemoryLease
 from mtaq.model.errors import StoreError, describe_error
 from mtaq.model.message import ConnectionInfo
 from mtaq.model.reply import Reply
+from mtaq.receive.connection_services import ConnectionServices
 from mtaq.receive.decisions import call_command_hook
 from mtaq.receive.endpoints import Endpoints, get_endpoints
 from mtaq.receive.incoming import StreamedMessage
@@ -43,9 +44,6 @@ from mtaq.smtp.server_events import (
 from mtaq.smtp.server_options import SessionOptions
 from mtaq.smtp.server_session import ServerSession
 
-if TYPE_CHECKING:
-    from mtaq.receive.service import SmtpServer
-
 #: Input buffered while a reply is pending; beyond this, reading pauses.
 MAX_BUFFERED_BYTES: Final = 256 * 1024
 
@@ -55,6 +53,9 @@ MEMORY_WAIT_S: Final = 10.0
 #: Cap on the memory reserved from a declared SIZE (about one read), so that a client cannot starve others by declaring
 #: a large message and sending nothing.
 MAX_INITIAL_RESERVATION_BYTES: Final = 256 * 1024
+
+#: Replies are batched per event loop iteration when more sessions than this are open.
+REPLY_BATCHING_THRESHOLD: Final = 4
 
 
 class SmtpConnection(asyncio.Protocol):
@@ -71,7 +72,8 @@ class SmtpConnection(asyncio.Protocol):
 
     def __init__(
         self,
-        service: SmtpServer,
+        services: ConnectionServices,
+        connections: OpenConnections,
         policy: PortPolicy,
         slot: int | None,
         session_id: str,
@@ -82,12 +84,13 @@ class SmtpConnection(asyncio.Protocol):
         self.session: ServerSession
         self.session_id = session_id
         self.policy = policy
-        self.progress = ConnectionTimers(service.loop.time())
+        self.progress = ConnectionTimers(services.loop.time())
         self.transport: asyncio.Transport | None = None
         self.messages = 0
         self.close_reason = ""
-        self._loop = service.loop
-        self._service = service
+        self._loop = services.loop
+        self._services = services
+        self._connections = connections
         self._slot = slot
         self._proxy_header = proxy_header
         self._is_early_talker = early_talker
@@ -96,7 +99,7 @@ class SmtpConnection(asyncio.Protocol):
         self._context: SessionContext | None = None
         self._context_key: tuple[Any, ...] = ()  # inputs of the cached context
         self._hook = policy.hook.for_session() if policy.hook is not None else None
-        self._memory_lease = MemoryLease(service.memory)
+        self._memory_lease = MemoryLease(services.memory)
         self._incoming_message: StreamedMessage | None = None  # content being streamed to the message store
         self._task: asyncio.Task[None] | None = None
         self._final_reply: Reply | None = None  # sent when the running task finishes
@@ -119,9 +122,9 @@ class SmtpConnection(asyncio.Protocol):
         if self._proxy_header is not None:
             endpoints.apply_proxy_header(self._proxy_header)
         self.session = ServerSession(self._get_session_options(), secure=endpoints.tls is not None)
-        self._service.on_opened(self)
+        self._connections.add(self)
         is_proxy = self._proxy_header is not None and self._proxy_header.is_local
-        rejection = self._service.check_connection(self.policy, endpoints.remote[0], self._slot, is_proxy=is_proxy)
+        rejection = self._services.check_connection(self.policy, endpoints.remote[0], self._slot, is_proxy=is_proxy)
         if rejection is not None or self._is_early_talker:
             self._reject_connection(rejection or codes.EARLY_TALKER)
         elif self.policy.options.smtp_greeting_delay and endpoints.tls is None and self._proxy_header is None:
@@ -136,7 +139,7 @@ class SmtpConnection(asyncio.Protocol):
 
     def _reject_connection(self, rejection: Reply) -> None:
         """Send a rejection instead of the greeting, and close."""
-        self._service.on_rejected(self, rejection)
+        self._services.on_rejected(self.session_id, self.info(), rejection)
         self.session.reject(rejection)
         self._process_input()
 
@@ -159,7 +162,7 @@ class SmtpConnection(asyncio.Protocol):
         if transport is None or transport.is_closing():
             return  # the client cannot see further replies and will retry
         while self._task is None and not self._write_paused:
-            if self._service.memory.is_full and self._needs_reservation():
+            if self._services.memory.is_full and self._needs_reservation():
                 assert session.transaction is not None
                 self._start_task(
                     self._wait_for_memory(min(session.transaction.size_bytes or 1, MAX_INITIAL_RESERVATION_BYTES))
@@ -171,7 +174,7 @@ class SmtpConnection(asyncio.Protocol):
             else:
                 break
         if session.has_replies:
-            self._service.send_replies(self)
+            self._connections.send_replies(self)
         if self._task is None and (session.content is not None or self._memory_lease.held_bytes):
             self._reserve_memory()
         if self._task is None and (session.state == "finished" or (self._half_closed and not self._write_paused)):
@@ -194,10 +197,10 @@ class SmtpConnection(asyncio.Protocol):
         elif isinstance(event, Rcpt):
             assert self.session.transaction is not None
             assert self._context is not None
-            reply = self._service.envelopes.handle_rcpt(event, self.session.transaction, self._context)
+            reply = self._services.envelopes.handle_rcpt(event, self.session.transaction, self._context)
         elif isinstance(event, Mail):
             # The session context is fixed from here on.
-            reply = self._service.envelopes.handle_mail(event, self._get_session_context())
+            reply = self._services.envelopes.handle_mail(event, self._get_session_context())
         elif isinstance(event, Command):
             reply = call_command_hook(event, self._get_session_context())
         elif isinstance(event, StartTls):
@@ -221,7 +224,7 @@ class SmtpConnection(asyncio.Protocol):
 
     def _start_task(self, coroutine: Coroutine[Any, Any, Reply | None]) -> None:
         self._task = self._loop.create_task(self._run_task(coroutine))
-        self._service.tasks.add(self._task)
+        self._services.tasks.add(self._task)
 
     async def _run_task(self, coroutine: Coroutine[Any, Any, Reply | None]) -> None:
         """Await *coroutine*, give its reply to the session, and resume processing."""
@@ -229,13 +232,13 @@ class SmtpConnection(asyncio.Protocol):
         try:
             reply = await coroutine
         except Exception as error:  # top-level handler: a bug may delay mail but must not lose it
-            self._service.events.bug(error, session_id=self.session_id)
+            self._services.events.bug(error, session_id=self.session_id)
         finally:
-            self._service.tasks.discard(self._task)
+            self._services.tasks.discard(self._task)
             self._task = None
             if session.pending_event is not None:
                 session.answer(reply or codes.TRY_LATER)
-            if self._service.stopping and session.state != "content":
+            if self._services.stopping and session.state != "content":
                 self._final_reply = self._final_reply or codes.SHUTTING_DOWN
             if self._final_reply is not None:
                 session.reject(self._final_reply)
@@ -254,7 +257,7 @@ class SmtpConnection(asyncio.Protocol):
                 size_bytes, timeout_s=MEMORY_WAIT_S
             ):
                 return codes.NO_MEMORY
-            reply = await self._service.intake.accept(event.transaction, event.take_content(), context)
+            reply = await self._services.intake.accept(event.transaction, event.take_content(), context)
             self.messages += reply.is_positive
             return reply
         finally:
@@ -266,11 +269,11 @@ class SmtpConnection(asyncio.Protocol):
         """Move the content received so far to the message store."""
         if self._incoming_message is None or self._incoming_message.transaction is not transaction:
             self._abort_incoming()
-            self._incoming_message = self._service.start_streaming(self.session, content, transaction)
+            self._incoming_message = self._services.start_streaming(self.session, content, transaction)
         try:
             rejection = await self._incoming_message.write_chunk(content.drain())
         except StoreError as error:
-            rejection = self._service.handle_store_error(error, self.session_id)
+            rejection = self._services.handle_store_error(error, self.session_id)
         if rejection is not None:
             self._abort_incoming()
             self.session.abandon_content(rejection)
@@ -282,12 +285,12 @@ class SmtpConnection(asyncio.Protocol):
         try:
             store_result = await incoming_message.finish(event.content)
         except StoreError as error:
-            store_result = self._service.handle_store_error(error, self.session_id)
+            store_result = self._services.handle_store_error(error, self.session_id)
         if isinstance(store_result, Reply):
             self._abort_incoming()
             return store_result
         self._incoming_message = None
-        reply = await self._service.intake.accept(event.transaction, store_result.header, context, store_result.key)
+        reply = await self._services.intake.accept(event.transaction, store_result.header, context, store_result.key)
         self.messages += reply.is_positive
         self._memory_lease.release()
         return reply
@@ -295,13 +298,13 @@ class SmtpConnection(asyncio.Protocol):
     def _abort_incoming(self) -> None:
         incoming_message, self._incoming_message = self._incoming_message, None
         if incoming_message is not None:
-            self._service.track_task(self._loop.create_task(incoming_message.abort()))
+            self._services.track_task(self._loop.create_task(incoming_message.abort()))
 
     async def _handle_auth(self, event: PasswordLogin | ScramKeysRequest | ScramFinished) -> None:
         authenticator, endpoints = self.policy.authenticator, self._endpoints
         assert authenticator is not None  # otherwise AUTH is not advertised
         assert endpoints is not None
-        reply = await self._service.logins.respond(event, authenticator, self._get_session_context())
+        reply = await self._services.logins.respond(event, authenticator, self._get_session_context())
         if isinstance(reply, Reply):
             self.session.answer(reply)
         else:
@@ -325,7 +328,7 @@ class SmtpConnection(asyncio.Protocol):
             tls_transport = await self._loop.start_tls(
                 plain_transport,
                 self,
-                self._service.tls(self.policy).context,
+                self._services.tls(self.policy).context,
                 server_side=True,
                 ssl_handshake_timeout=self.policy.handshake_timeout_s,
             )
@@ -361,7 +364,7 @@ class SmtpConnection(asyncio.Protocol):
             self._abort_incoming()  # the transaction was rejected or reset
         size_bytes = 0 if session.content is None else session.content.size_bytes
         if (
-            size_bytes > self._service.store_threshold
+            size_bytes > self._services.store_threshold
             and session.transaction is not None
             and not self.policy.needs_body
         ):
@@ -400,7 +403,17 @@ class SmtpConnection(asyncio.Protocol):
         self.transport = None
         if self._greeting_timer is not None:
             self._greeting_timer.cancel()
-        self._service.on_closed(self, error)
+        if self in self._connections.all:
+            self._connections.all.discard(self)
+            self._services.on_closed(
+                self.session_id,
+                self.info(),
+                self.session,
+                self.policy,
+                messages=self.messages,
+                opened_at=self.progress.opened_at,
+                reason=self.close_reason or (str(error) if error else None),
+            )
         self._release_resources()
 
     def _release_resources(self) -> None:
@@ -409,10 +422,10 @@ class SmtpConnection(asyncio.Protocol):
             self._memory_lease.release()
             self._abort_incoming()
             if self._slot is not None:
-                self._service.release_slot(self._slot)
+                self._services.release_slot(self._slot)
                 self._slot = None
 
-    # Interface for the service.
+    # Interface for the server.
 
     @property
     def is_busy(self) -> bool:
@@ -494,4 +507,40 @@ class SmtpConnection(asyncio.Protocol):
         assert self._endpoints is not None
         session = self.transport.get_extra_info("ssl_object")
         if session is not None:
-            self._endpoints.record_tls(self._service.tls(self.policy), session)
+            self._endpoints.record_tls(self._services.tls(self.policy), session)
+
+
+class OpenConnections:
+    """The open connections of one process.
+
+    Attributes:
+        new_count: Connections opened since the metrics were last updated.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.all: set[SmtpConnection] = set()
+        self.new_count = 0
+        self._loop = loop
+        self._with_replies: list[SmtpConnection] = []
+
+    def add(self, connection: SmtpConnection) -> None:
+        """Register a new connection."""
+        self.new_count += 1
+        self.all.add(connection)
+
+    def send_replies(self, connection: SmtpConnection) -> None:
+        """Send a connection's replies; under load, defer them to the end of the event loop iteration.
+
+        Interleaving writes with command processing would thrash the CPU caches.
+        """
+        if len(self.all) <= REPLY_BATCHING_THRESHOLD:
+            connection.send_replies()
+            return
+        if not self._with_replies:
+            self._loop.call_soon(self._send_all_replies)
+        self._with_replies.append(connection)
+
+    def _send_all_replies(self) -> None:
+        connections, self._with_replies = self._with_replies, []
+        for connection in connections:
+            connection.send_replies()

@@ -33,11 +33,12 @@ from mtaq.net.listeners import Listener
 from mtaq.net.slots import open_slots
 from mtaq.receive.checks import CheckRunner
 from mtaq.receive.clients import WINDOW_S as ABUSE_WINDOW_S
+from mtaq.receive.connection_services import ServerResources
 from mtaq.receive.domains import DomainCheck
 from mtaq.receive.intake import IntakeOptions
 from mtaq.receive.policy import PortPolicy, advertised_size
 from mtaq.receive.senders import SenderGuard
-from mtaq.receive.service import ListeningPort, ServerResources, SmtpServer
+from mtaq.receive.service import ListeningPort, SmtpServer
 from mtaq.receive.spool import SpoolWatcher
 from mtaq.receive.spool_intake import SpoolIntake, spool_receive_options
 from mtaq.smtpauth.authenticator import Authenticator
@@ -262,7 +263,7 @@ class ReceiveWorker:
         directory = settings.spool.spool_directory
         if directory is None:
             return
-        self._spool_intake = SpoolIntake(service.intake, self._build_spool_policy(settings))
+        self._spool_intake = SpoolIntake(service.services.intake, self._build_spool_policy(settings))
         self._spool_watcher = SpoolWatcher(
             settings.spool,
             directory,

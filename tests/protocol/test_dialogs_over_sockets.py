@@ -196,7 +196,7 @@ async def connected(
         facilities(broker, ConnectionSlots(directory / "slots", 10), event_log()[0]), slot_wait_s=1,
     )  # fmt: skip
     misdeeds = AbuseTracker(counts=Counts(), state=State(), now=lambda: 0.0, failures=LoginFailureStore())
-    service.logins = AuthHandler(abuse_tracker=misdeeds, events=event_log()[0], failure_delay_s=0)
+    service.services.logins = AuthHandler(abuse_tracker=misdeeds, events=event_log()[0], failure_delay_s=0)
     policy = DialogPolicy(dialog, "127.0.0.1" if header else "")
     tls = ServerTls(TlsOptions(certificate=pem, key=pem), events=event_log()[0])
     service.start([ListeningPort(sock=listener.sock, number=25, policy=policy, tls=tls, implicit_tls=implicit_tls)])

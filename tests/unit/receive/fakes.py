@@ -16,11 +16,11 @@ from mtaq.model.errors import NoSuchDomain
 from mtaq.model.message import ConnectionInfo
 from mtaq.model.queue_message import BrokerState, QueueMessage
 from mtaq.net.slots import ConnectionSlots
+from mtaq.receive.connection_services import ServerResources
 from mtaq.receive.domains import DomainCheck
 from mtaq.receive.message import SessionContext
 from mtaq.receive.policy import PortPolicy
 from mtaq.receive.rejected_mail import RejectedMailSaver
-from mtaq.receive.service import ServerResources
 from mtaq.smtpauth.authenticator import Authenticator
 from mtaq.state.rules.block import Block
 from mtaq.telemetry.events import EventLog

@@ -107,7 +107,9 @@ class Harness:
         """Connect a new client."""
         self.client = Client(tls=tls)
         selected = port_policy or policy(smtp_range="127.0.0.0/8", smtp_hostname="relay.test")
-        self.connection = SmtpConnection(self.service, selected, 7, "s-1", header, early_talker=spoke_early)
+        self.connection = SmtpConnection(
+            self.service.services, self.service.connections, selected, 7, "s-1", header, early_talker=spoke_early
+        )
         self.connection.connection_made(self.client)
         return self
 

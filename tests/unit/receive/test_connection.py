@@ -36,7 +36,7 @@ async def test_disconnected_client_holds_connection_slot_until_message_is_stored
     harness = Harness().open()
     harness.connection.data_received(b"EHLO client.test\r\n" + TRANSACTION)
     await harness.until_published(1)
-    [task] = harness.service.tasks
+    [task] = harness.service.services.tasks
     harness.connection.connection_lost(None)
     assert harness.slots.released == []
     harness.broker.settle(0)
@@ -48,7 +48,7 @@ async def test_starttls_pipelined_by_disconnected_client_does_not_raise() -> Non
     harness = Harness().open(policy(smtp_range="127.0.0.0/8", starttls=True))
     harness.connection.data_received(b"EHLO client.test\r\n" + TRANSACTION + b"STARTTLS\r\n")
     await harness.until_published(1)
-    [task] = harness.service.tasks
+    [task] = harness.service.services.tasks
     harness.connection.connection_lost(None)
     harness.broker.settle(0)
     await task
@@ -57,7 +57,7 @@ async def test_starttls_pipelined_by_disconnected_client_does_not_raise() -> Non
 async def test_disconnect_before_tls_handshake_releases_slot() -> None:
     harness = Harness().open(policy(smtp_range="127.0.0.0/8", starttls=True))
     harness.connection.data_received(b"EHLO client.test\r\nSTARTTLS\r\n")
-    [task] = harness.service.tasks
+    [task] = harness.service.services.tasks
     harness.connection.connection_lost(None)
     await task
     assert harness.slots.released == [7]
@@ -86,7 +86,7 @@ async def test_rejected_messages_are_not_counted_in_session_log() -> None:
     harness.connection.data_received(b"EHLO client.test\r\n" + TRANSACTION)
     await harness.until_published(1)
     harness.broker.settle(0, OSError("surprise"))
-    await asyncio.gather(*harness.service.tasks)
+    await asyncio.gather(*harness.service.services.tasks)
     assert b"451 4.3.0" in harness.client.received
     harness.connection.connection_lost(None)
     [line] = harness.closed_lines()
@@ -140,13 +140,13 @@ async def test_health_probes_do_not_block_this_host() -> None:
     for _ in range(10):
         harness.connect(spoke_early=True)
         harness.connection.connection_lost(None)
-        await asyncio.gather(*harness.service.tasks)
+        await asyncio.gather(*harness.service.services.tasks)
     for _ in range(10):
         assert harness.state.added == []
         harness.connect()
         harness.connection.data_received(b"NONSENSE\r\n" * 25)
         harness.connection.connection_lost(None)
-        await asyncio.gather(*harness.service.tasks)
+        await asyncio.gather(*harness.service.services.tasks)
     assert harness.state.added == [("127.0.0.1", "10 sessions with protocol abuse")]
 
 
@@ -232,7 +232,7 @@ async def test_client_with_certificate_can_also_use_auth() -> None:
     harness = inside_tls()
     assert harness.connection.info().user == "ada"
     harness.connection.data_received(b"AUTH PLAIN AGdyYWNlAHNlY3JldA==\r\n")
-    await asyncio.gather(*harness.service.tasks)
+    await asyncio.gather(*harness.service.services.tasks)
     assert harness.client.received.endswith(b"235 2.7.0 authentication successful\r\n")
     assert harness.connection.info().user == "grace"
 
@@ -240,6 +240,6 @@ async def test_client_with_certificate_can_also_use_auth() -> None:
 async def test_exception_in_auth_backend_gets_451_and_is_logged() -> None:
     harness = inside_tls()
     harness.connection.data_received(b"AUTH SCRAM-SHA-256 biwsbj11c2VyLHI9YWJjZGVm\r\n")
-    await asyncio.gather(*harness.service.tasks)
+    await asyncio.gather(*harness.service.services.tasks)
     assert harness.client.received.endswith(b"451 4.3.0 temporary local error, try again later\r\n")
     assert [record["event"] for record in harness.lines.records if record["event"] == "bug"] == ["bug"]

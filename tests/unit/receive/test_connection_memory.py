@@ -46,7 +46,7 @@ async def test_memory_is_released_when_message_that_waited_for_memory_is_rejecte
     first.connection_lost(None)
     await turns()
     assert b"550 5.6.0" in second_client.received
-    assert harness.service.memory.used_bytes == 0
+    assert harness.service.services.memory.used_bytes == 0
 
 
 async def test_pipelined_content_counts_toward_smtp_memory_once_it_is_processed() -> None:
@@ -55,7 +55,7 @@ async def test_pipelined_content_counts_toward_smtp_memory_once_it_is_processed(
     await harness.until_published(1)
     harness.broker.settle(0)
     await turns()
-    assert harness.service.memory.used_bytes == held_by(first) == 200
+    assert harness.service.services.memory.used_bytes == held_by(first) == 200
 
 
 @pytest.mark.plain
@@ -68,7 +68,7 @@ async def test_size_parameter_reserves_only_a_limited_amount_of_memory(monkeypat
     harness.connection.data_received(EHLO + ENVELOPE % b" SIZE=900")
     first.connection_lost(None)
     await turns()
-    assert harness.service.memory.used_bytes == 100
+    assert harness.service.services.memory.used_bytes == 100
 
 
 async def test_memory_reserved_for_size_parameter_is_held_until_rset() -> None:
@@ -80,7 +80,7 @@ async def test_memory_reserved_for_size_parameter_is_held_until_rset() -> None:
     await turns()
     for command, reserved in ((b"NOOP\r\n", 300), (b"RSET\r\n", 0)):
         harness.connection.data_received(command)
-        assert harness.service.memory.used_bytes == reserved
+        assert harness.service.services.memory.used_bytes == reserved
 
 
 @pytest.mark.parametrize("chunks", [b"BDAT 400\r\n" + b"y" * 400, b"BDAT 200\r\n" + b"y" * 200 + b"BDAT 200\r\n"])
@@ -88,11 +88,11 @@ async def test_bdat_chunks_hold_memory_until_rset(chunks: bytes) -> None:
     harness = Harness(memory_bytes=1000).prepare()
     harness.connect()
     harness.connection.data_received(EHLO + ENVELOPE % b"" + chunks)
-    assert harness.service.memory.used_bytes == held_by(harness.connection) > 0
+    assert harness.service.services.memory.used_bytes == held_by(harness.connection) > 0
     if harness.connection.session.state == "content":
         harness.connection.data_received(b"y" * 200)
     harness.connection.data_received(b"RSET\r\n")
-    assert harness.service.memory.used_bytes == 0
+    assert harness.service.services.memory.used_bytes == 0
 
 
 async def test_reading_pauses_while_content_waits_for_memory() -> None:
@@ -127,7 +127,7 @@ async def test_shutdown_lets_transaction_waiting_for_memory_finish() -> None:
 async def test_reading_stays_paused_between_starttls_and_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
     harness = Harness().prepare().connect(policy(smtp_range="127.0.0.0/8", starttls=True))
     answer = asyncio.get_running_loop().create_future()
-    monkeypatch.setattr(harness.service.envelopes, "handle_mail", lambda *_: waiting(answer))
+    monkeypatch.setattr(harness.service.services.envelopes, "handle_mail", lambda *_: waiting(answer))
     harness.connection.data_received(EHLO + b"MAIL FROM:<>\r\nSTARTTLS\r\n" + b"MAIL FROM:<x@y>\r\n" * 20_000)
     assert not harness.client.reads
     answer.set_result(codes.SENDER_OK)

@@ -99,7 +99,7 @@ class Storm:
         self._chance = rng
         self.harness = Harness(memory_bytes=rng.choice((500, 5_000, 1_000_000))).prepare()
         self.harness.service.configure({}, {25: NoCertificate()})
-        self.harness.service.logins._failure_delay_s = 0
+        self.harness.service.services.logins._failure_delay_s = 0
         port_policy.hook = rng.choice((None, RandomHook(rng)))
         port_policy.authenticator = RandomHook(rng)
         self.clients: list[tuple[SmtpConnection, Client]] = []
@@ -168,7 +168,7 @@ async def test_random_smtp_clients_leak_no_memory_connection_slots_or_tasks(
             connection.connection_lost(None)
     await storm.end()
     service = storm.harness.service
-    assert (service.memory.used_bytes, service.memory.is_full) == (0, False)
+    assert (service.services.memory.used_bytes, service.services.memory.is_full) == (0, False)
     assert len(storm.harness.slots.released) == len(storm.clients)
-    assert not service.tasks
+    assert not service.services.tasks
     assert unseen == []

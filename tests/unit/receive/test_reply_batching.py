@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from mtaq.receive.service import REPLY_BATCHING_THRESHOLD
+from mtaq.receive.connection import REPLY_BATCHING_THRESHOLD
 from mtaq.smtp import codes
 from tests.unit.receive.harness import Harness
 
