@@ -13,10 +13,9 @@ from dataclasses import dataclass
 from mtaq.cluster.shares.limit import SharedLimit, connection_limit, daily_limit, rate_limit
 from mtaq.cluster.shares.local import LocalShares
 from mtaq.config import DeliverOptions
-from mtaq.deliver.scheduler.connection_limiter import CLAIM_RETRY_S, TIME_SLICE_S, ConnectionLimiter
+from mtaq.deliver.scheduler.connection_limiter import CLAIM_RETRY_S, TIME_SLICE_S, ConnectionLimiter, LimitedGroup
 from mtaq.deliver.scheduler.counters import MINUTE_S, DeliveryCounters
 from mtaq.deliver.scheduler.limiter import PathLimiter, is_active, make_rate_key
-from mtaq.deliver.scheduler.ready import ConnectionGroup
 from mtaq.net.slots import ConnectionSlots
 from mtaq.state.rules.throttle import EffectiveLimits, Limit
 from mtaq.state.rules.warm_up import DailyCap
@@ -151,7 +150,7 @@ class ClusterConnectionLimiter(ConnectionLimiter):
         self._excess = 0  # connections that this process must close for other instances
         self._share_checked_at = 0.0
 
-    def try_claim(self, group: ConnectionGroup, slot: int, options: DeliverOptions) -> float:
+    def try_claim(self, group: LimitedGroup, slot: int, options: DeliverOptions) -> float:
         """Count a connection slot against both the group's limit and this instance's share of it."""
         limit = _to_shared_connection_limit(group.counter, group.configured_connections(options))
         if limit is None:
@@ -161,7 +160,7 @@ class ClusterConnectionLimiter(ConnectionLimiter):
             self._instance_share = self._shares.allowed_connections(limit)
         return wait_s
 
-    def should_yield(self, group: ConnectionGroup, opened_at: float, now: float, options: DeliverOptions) -> bool:
+    def should_yield(self, group: LimitedGroup, opened_at: float, now: float, options: DeliverOptions) -> bool:
         """Return whether a connection should close in favor of another instance or process."""
         if now >= self._share_checked_at + CLAIM_RETRY_S:
             self._refresh_share(group, now, options)
@@ -172,16 +171,15 @@ class ClusterConnectionLimiter(ConnectionLimiter):
             return False
         return super().should_yield(group, opened_at, now, options)
 
-    def _refresh_share(self, group: ConnectionGroup, now: float, options: DeliverOptions) -> None:
+    def _refresh_share(self, group: LimitedGroup, now: float, options: DeliverOptions) -> None:
         self._share_checked_at, self._instance_share, self._excess = now, math.inf, 0
         limit = _to_shared_connection_limit(group.counter, group.configured_connections(options))
         if limit is not None:
-            has_backlog = any(queue.jobs and now >= queue.throttled_until for queue in group.queues.values())
-            excess = self._shares.excess_connections(limit, has_backlog=has_backlog)
+            excess = self._shares.excess_connections(limit, has_backlog=group.has_backlog(now))
             self._excess = math.ceil(excess / self._counters.processes) - len(group.yielding)
             self._instance_share = self._shares.allowed_connections(limit)
 
-    def _fair_share(self, group: ConnectionGroup, options: DeliverOptions) -> float:
+    def _fair_share(self, group: LimitedGroup, options: DeliverOptions) -> float:
         return min(super()._fair_share(group, options), self._instance_share / self._counters.processes)
 
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sized
+from typing import Protocol
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.net.slots import ConnectionSlots
-
-if TYPE_CHECKING:
-    from mtaq.deliver.scheduler.ready import ConnectionGroup
 
 #: Minimum lifetime of a connection before it yields to another process.
 TIME_SLICE_S = 1.0
@@ -17,6 +15,22 @@ TIME_SLICE_S = 1.0
 CLAIM_RETRY_S = 0.25
 #: How long a process's request for its share of connections stays valid.
 SHARE_REQUEST_TTL_S = 1.5
+
+
+class LimitedGroup(Protocol):
+    """What a limiter reads of the ``ConnectionGroup`` that owns it."""
+
+    counter: bytes
+    connections: int
+
+    @property
+    def yielding(self) -> Sized: ...  # noqa: D102
+
+    def configured_connections(self, options: DeliverOptions) -> float: ...  # noqa: D102
+
+    def max_connections(self, options: DeliverOptions) -> float: ...  # noqa: D102
+
+    def has_backlog(self, now: float) -> bool: ...  # noqa: D102
 
 
 class ConnectionLimiter:
@@ -28,7 +42,7 @@ class ConnectionLimiter:
         self._is_share_requested = False
         self._checked_at = 0.0
 
-    def try_claim(self, group: ConnectionGroup, slot: int, options: DeliverOptions) -> float:
+    def try_claim(self, group: LimitedGroup, slot: int, options: DeliverOptions) -> float:
         """Count a connection slot against the group's limit, which must be finite.
 
         Returns:
@@ -37,12 +51,12 @@ class ConnectionLimiter:
         is_claimed = self._slots.claim_for(slot, group.counter, int(group.max_connections(options)))
         return 0.0 if is_claimed else CLAIM_RETRY_S
 
-    def request_fair_share(self, group: ConnectionGroup, options: DeliverOptions) -> None:
+    def request_fair_share(self, group: LimitedGroup, options: DeliverOptions) -> None:
         """After a failed claim, ask the other processes for a connection if this one has less than its fair share."""
         if group.connections - 1 < self._fair_share(group, options):
             request_share(self._counters, group.counter)
 
-    def should_yield(self, group: ConnectionGroup, opened_at: float, now: float, options: DeliverOptions) -> bool:
+    def should_yield(self, group: LimitedGroup, opened_at: float, now: float, options: DeliverOptions) -> bool:
         """Return whether a connection should close so that another process gets its fair share of connections."""
         if now - opened_at < TIME_SLICE_S:
             return False
@@ -51,7 +65,7 @@ class ConnectionLimiter:
             self._is_share_requested = counters.processes > 1 and is_share_requested(counters, group.counter)
         return self._is_share_requested and group.connections - len(group.yielding) > self._fair_share(group, options)
 
-    def _fair_share(self, group: ConnectionGroup, options: DeliverOptions) -> float:
+    def _fair_share(self, group: LimitedGroup, options: DeliverOptions) -> float:
         """Return the number of connections that each of the instance's processes is entitled to."""
         return group.max_connections(options) / self._counters.processes
 

@@ -251,6 +251,10 @@ class ConnectionGroup:
         """Return the current connection limit across all processes."""
         return min(self.configured_connections(options), self.backoff_limit)
 
+    def has_backlog(self, now: float) -> bool:
+        """Return whether any job is waiting for a connection, rather than for a rate limit."""
+        return any(bool(queue.jobs) and now >= queue.throttled_until for queue in self.queues.values())
+
 
 @dataclass(eq=False, slots=True)
 class ReadyQueue:
