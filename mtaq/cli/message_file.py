@@ -7,7 +7,7 @@ from pathlib import Path
 
 import orjson
 
-from mtaq.model.table import encoding_of
+from mtaq.model.text_file import encoding_of
 from mtaq.runtime import exits
 
 _MAX_BYTES = 256 * 1024 * 1024

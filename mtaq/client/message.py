@@ -42,8 +42,7 @@ from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.store.content import MessageStore
 
 if TYPE_CHECKING:
-    from mtaq.mime.body import Body
-    from mtaq.mime.describe import Attachment
+    from mtaq.mime.body import Attachment, Body
 
 _UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 

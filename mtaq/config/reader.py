@@ -15,7 +15,7 @@ from mtaq.config.errors import MAX_ERRORS_SHOWN, ConfigProblems
 from mtaq.config.table import ALIASES, OPTIONS, REJECTED_KEYS, find_replacement, is_key, suggest_key
 from mtaq.config.values import parse_boolean
 from mtaq.model.secret_file import decode_secret
-from mtaq.model.table import to_utf8
+from mtaq.model.text_file import to_utf8
 
 ENVIRONMENT = "environment"
 COMMAND_LINE = "command line"

@@ -11,7 +11,7 @@ from typing import Any
 
 from mtaq.client.sync import Message, address_from_environment, connect
 from mtaq.mime.extract import extracted
-from mtaq.model.table import decode
+from mtaq.model.text_file import decode
 
 #: Signs of automated mail: the start of a header, or an envelope sender in angle brackets.
 AUTOMATED = re.compile(

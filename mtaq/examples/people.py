@@ -6,7 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mtaq.model.table import Column, Table, TableError, encoding_of
+from mtaq.model.table import Table
+from mtaq.model.table_columns import Column, TableError
+from mtaq.model.text_file import encoding_of
 
 EMAIL = Column(
     "email", ("emails", "mail", "email address", "mail address", "email adresse", "mail adresse", "courriel", "correo")

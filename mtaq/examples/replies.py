@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from mtaq.client.sync import ConfigError, Message, address_from_environment, connect
 from mtaq.hooks import Decision, Recipient, accept, reject
-from mtaq.mime.describe import Attachment
+from mtaq.mime.body import Attachment
 from mtaq.mime.extract import extracted
 from mtaq.mime.headers import iter_fields
 

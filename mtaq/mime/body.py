@@ -2,13 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import cached_property
 from typing import NamedTuple
 
 from mtaq.mime import tnef
-from mtaq.mime.describe import Attachment, PartReader
+from mtaq.mime.describe import PartReader
 from mtaq.mime.markup import Budget, text_of_html
 from mtaq.mime.transfer import decode_body
+
+
+class Attachment(NamedTuple):
+    """A decoded attachment. The filename comes from the sender, and may be empty or contain a path."""
+
+    filename: str
+    content_type: str
+    content: bytes
+
+    @property
+    def media_type(self) -> str:
+        """The former name of ``content_type``."""
+        return self.content_type
+
+    @property
+    def data(self) -> bytes:
+        """The former name of ``content``."""
+        return self.content
 
 
 class _BodyPart(NamedTuple):
@@ -78,3 +97,8 @@ class Body:
 def _choose_text(parts: list[_BodyPart], budget: Budget) -> str:
     text = "\n".join(part.text for part in parts if part.text)
     return text if text.strip() else "\n".join(text_of_html(part.html, budget) for part in parts if part.html)
+
+
+def iter_attachments(content: bytes) -> Iterator[Attachment]:
+    """Yield a message's attachments. Kept for copies of the examples that predate ``message.attachments``."""
+    return iter(Body(content).attachments)

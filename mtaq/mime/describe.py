@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any
 
 from mtaq.mime.charsets import decode, find_html_charset, find_message_charset
 from mtaq.mime.entity import MAX_DEPTH, MAX_PARTS, Entity, iter_child_spans, parse_entity, parse_parameters
@@ -40,31 +40,6 @@ def parse_full(content: bytes) -> dict[str, Any]:
     for entity, _ in summary.iter_leaves():
         summary.add(entity)
     return summary.to_json()
-
-
-class Attachment(NamedTuple):
-    """A decoded attachment. The filename comes from the sender, and may be empty or contain a path."""
-
-    filename: str
-    content_type: str
-    content: bytes
-
-    @property
-    def media_type(self) -> str:
-        """The former name of ``content_type``."""
-        return self.content_type
-
-    @property
-    def data(self) -> bytes:
-        """The former name of ``content``."""
-        return self.content
-
-
-def iter_attachments(content: bytes) -> Iterator[Attachment]:
-    """Yield a message's attachments. Kept for copies of the examples that predate ``message.attachments``."""
-    from mtaq.mime.body import Body
-
-    return iter(Body(content).attachments)
 
 
 class PartReader:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mtaq.model.table import to_utf8
+from mtaq.model.text_file import to_utf8
 
 
 def decode_secret(content: bytes) -> str:

@@ -1,103 +1,30 @@
 """Read CSV files and plain lists as saved by editors and spreadsheets.
 
-``decode`` handles small files. ``Table`` streams rows in constant memory and detects the encoding, delimiter and
-header. Doubt about the key column is an error rather than a guess.
+``Table`` streams rows in constant memory and detects the encoding, delimiter and header. Doubt about the key column is
+an error rather than a guess.
 """
 
 from __future__ import annotations
 
 import codecs
 import csv
-import json
 import re
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain
-from typing import IO, Any, NamedTuple
+from typing import IO, NamedTuple
 
-#: Maximum line length, in characters.
-MAX_LINE_LENGTH = 5000
+from mtaq.model.table_columns import MAX_LINE_LENGTH, Column, TableError, normalize_name
+from mtaq.model.table_json import convert_json, is_json
+from mtaq.model.text_file import FALLBACK_ENCODING, decode_line, encoding_of
 
 _BLOCK_BYTES = 1 << 16
 _MAX_LINE_BYTES = 4 * MAX_LINE_LENGTH
 _MAX_PREAMBLE_LINES = 50
 _MAX_LINES_PER_CELL = 50
-#: JSON is not streamed.
-_MAX_JSON_BYTES = 64 << 20
-_MAX_JSON_COLUMNS = 100
 _SEPARATORS = ",;\t|"
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF32_LE, "utf-32"), (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"),
-)  # fmt: skip
-_FALLBACK_ENCODING = "cp1252"
 _find_separator = re.compile(f"[{_SEPARATORS}]").search
-_is_json = re.compile(rb'(?:\xef\xbb\xbf)?\s*(?:\{\s*"|\[\s*[\]{"])').match
-_find_non_space = re.compile(r"\S").search
-
-
-def encoding_of(head: bytes) -> str | None:
-    """Detect the encoding from a byte order mark or a UTF-16 byte pattern; otherwise return ``None``."""
-    for bom, name in _BYTE_ORDER_MARKS:
-        if head.startswith(bom):
-            return name
-    if re.match(rb"[^\0]\0[^\0]\0", head, re.DOTALL):
-        return "utf-16-le"
-    return "utf-16-be" if re.match(rb"\0[^\0]\0[^\0]", head, re.DOTALL) else None
-
-
-def to_utf8(content: bytes) -> bytes:
-    """Convert Unicode text to UTF-8 without a byte order mark. Other encodings are left unchanged."""
-    encoding = encoding_of(content[:4])
-    if encoding is None or encoding == "utf-8-sig":
-        return content.removeprefix(codecs.BOM_UTF8)
-    return content.decode(encoding, "replace").encode("utf-8", "replace")
-
-
-def decode(content: bytes) -> str:
-    """Decode a file, dropping any byte order mark. Lines that are not UTF-8 are read as Windows-1252."""
-    encoding = encoding_of(content)
-    if encoding is not None:
-        return content.decode(encoding, "replace")
-    try:
-        return content.decode()
-    except UnicodeDecodeError:
-        return "".join(_decode_line(line)[0] for line in content.splitlines(keepends=True))
-
-
-def _decode_line(line: bytes) -> tuple[str, bool]:
-    """Decode one line; return its text and whether the encoding had to be guessed."""
-    try:
-        return line.decode(), False
-    except UnicodeDecodeError:
-        return line.decode(_FALLBACK_ENCODING, "replace"), True
-
-
-class TableError(ValueError):
-    """An error that makes the whole table unreadable; ``line`` is its line number."""
-
-    def __init__(self, line: int, problem: str) -> None:
-        super().__init__(problem)
-        self.line = line
-
-
-class Column(NamedTuple):
-    """An expected column. Names are matched ignoring case and punctuation.
-
-    Attributes:
-        name: The canonical name, used in error messages.
-        synonyms: Equivalent names.
-        fallback_names: Names used only if there is no better match, best first. For example, ``address`` is a postal
-            address if the file also has an ``email`` column.
-        ambiguous_pattern: For the key column, a regular expression for unknown names that could be a better match than
-            a fallback name. A file that has both is rejected.
-    """
-
-    name: str
-    synonyms: tuple[str, ...] = ()
-    fallback_names: tuple[str, ...] = ()
-    ambiguous_pattern: str = "(?!)"
 
 
 class Row(NamedTuple):
@@ -263,9 +190,9 @@ class Table:
         """Return whether this row repeats the header, as in concatenated files."""
         if "@" in cells[0] or "." in cells[0]:
             return False
-        names = [normalized_name for cell in cells if (normalized_name := _normalize_name(cell))]
+        names = [normalized_name for cell in cells if (normalized_name := normalize_name(cell))]
         if self._header and names == [
-            normalized_name for cell in self._header if (normalized_name := _normalize_name(cell))
+            normalized_name for cell in self._header if (normalized_name := normalize_name(cell))
         ]:
             return True
         if len(names) > (1 if self._header else 0) and all(self._find_column(name) is not None for name in names):
@@ -280,11 +207,12 @@ class Table:
         blocks = self._read_utf8_blocks(file)
         first_block = next(blocks)
         blocks = chain([first_block], blocks)
-        if _is_json(first_block) and not self._all_columns:
-            yield from self._read_json(blocks)
+        if is_json(first_block) and not self._all_columns:
+            lines = convert_json(blocks, self._columns[0], self._columns_by_name)
+            yield from (_Line(number, text, False) for number, text in lines)
             return
         for line_number, raw_line in enumerate(_split_lines(blocks), 1):
-            text, is_encoding_guessed = _decode_line(raw_line)
+            text, is_encoding_guessed = decode_line(raw_line)
             text = text.strip("\r\n\ufeff")
             if line_number == 1 and (match := re.fullmatch('"?sep=(.)"?', text, re.IGNORECASE)):
                 self._separator = match[1]  # Excel's delimiter hint
@@ -311,38 +239,8 @@ class Table:
         is_key_first = not self._column_indexes or self._column_indexes[0] == 0
         return is_key_first or self._find_key(text) is None
 
-    def _read_json(self, blocks: Iterator[bytes]) -> Iterator[_Line]:
-        """Yield a header and the records of a JSON export as CSV lines."""
-        content = bytearray()
-        for block in blocks:
-            content += block
-            if len(content) > _MAX_JSON_BYTES:
-                raise TableError(1, f"a JSON file may have up to {_MAX_JSON_BYTES >> 20} MB; split it, or use CSV")
-        records = [
-            record if isinstance(record, dict) else {self._key_column_name: record}
-            for document in _parse_json_documents(content.decode("utf-8-sig", "replace"))
-            for record in self._find_records(document)
-        ]
-        names = list(dict.fromkeys(chain.from_iterable(records)))
-        if records and not any(map(self._is_key_name, names)):
-            raise TableError(1, f"expected JSON objects with a property named {self._key_column_name}")
-        names = sorted(names, key=lambda name: self._find_column(_normalize_name(name)) is None)[:_MAX_JSON_COLUMNS]
-        if records:
-            yield _Line(1, _join_cells(names), False)
-        known_names = {name for name in names if self._find_column(_normalize_name(name))}
-        for number, record in enumerate(records, 1):
-            cells = [record.get(name) if name in known_names else "-" for name in names]  # others may be long
-            yield _Line(number, _join_cells(cells), False)
-
-    def _find_records(self, document: Any) -> list[Any]:
-        """Return the items of a list, also if it is wrapped as in ``{"items": […]}``, or else the document itself."""
-        if isinstance(document, dict) and not any(map(self._is_key_name, document)):
-            lists = [value for value in document.values() if isinstance(value, list)]
-            return lists[0] if len(lists) == 1 else [document]
-        return document if isinstance(document, list) else [document]
-
     def _is_key_name(self, name: str) -> bool:
-        return self._find_column(_normalize_name(name)) is self._columns[0]
+        return self._find_column(normalize_name(name)) is self._columns[0]
 
     def _read_utf8_blocks(self, file: IO[bytes]) -> Iterator[bytes]:
         """Yield blocks of the file, converted to UTF-8 if the encoding is known."""
@@ -426,7 +324,7 @@ class Table:
 
     def _start_without_header(self, preamble: list[_Line], position: _KeyPosition) -> None:
         *preamble, first_line = preamble
-        preamble = [line for line in preamble if _normalize_name(line.text)]
+        preamble = [line for line in preamble if normalize_name(line.text)]
         if position.column > 0 or (
             preamble and position.separator and "@" not in preamble[-1].text and position.separator in preamble[-1].text
         ):
@@ -447,7 +345,7 @@ class Table:
         ]
         separator, header = max(
             candidate_headers,
-            key=lambda candidate: sum(self._find_column(_normalize_name(cell)) is not None for cell in candidate[1]),
+            key=lambda candidate: sum(self._find_column(normalize_name(cell)) is not None for cell in candidate[1]),
         )
         if not any(map(self._is_key_name, header)):
             return False
@@ -466,10 +364,10 @@ class Table:
         return True
 
     def _find_column_index(self, column: Column, line: _Line) -> int | None:
-        normalized_names = [_normalize_name(cell) for cell in self._header]
+        normalized_names = [normalize_name(cell) for cell in self._header]
         is_key = column is self._columns[0]
         for names in ((column.name, *column.synonyms), *((name,) for name in column.fallback_names)):
-            wanted_names = {_normalize_name(name) for name in names}
+            wanted_names = {normalize_name(name) for name in names}
             positions = [position for position, name in enumerate(normalized_names) if name in wanted_names]
             if len(positions) > 1 and is_key:
                 candidates = " and ".join(repr(self._header[position]) for position in positions)
@@ -482,10 +380,10 @@ class Table:
 
     def _check_ignored_column(self, name: str, line: _Line) -> None:
         """Raise ``TableError`` if ignoring the column could lose keys, or take them from the wrong column."""
-        key, normalized_name = self._columns[0], _normalize_name(name)
-        key_names = {_normalize_name(alias) for alias in (key.name, *key.synonyms)}
+        key, normalized_name = self._columns[0], normalize_name(name)
+        key_names = {normalize_name(alias) for alias in (key.name, *key.synonyms)}
         key_header = self._header[self._column_indexes[0] or 0]
-        is_key_uncertain = _normalize_name(key_header) not in key_names and self._find_column(normalized_name) is None
+        is_key_uncertain = normalize_name(key_header) not in key_names and self._find_column(normalized_name) is None
         if normalized_name.rstrip("0123456789") in key_names or (
             is_key_uncertain and re.search(key.ambiguous_pattern, normalized_name)
         ):
@@ -500,7 +398,7 @@ class Table:
     def _columns_by_name(self) -> dict[str, Column]:
         """A mapping from every accepted column name to its column."""
         return {
-            _normalize_name(name): column
+            normalize_name(name): column
             for column in self._columns
             for name in (column.name, *column.synonyms, *column.fallback_names)
         }
@@ -518,31 +416,9 @@ def _check_encoding(line: _Line) -> None:
     code pages give different text.
     """
     if "\ufffd" in line.text or (
-        line.is_encoding_guessed and line.text.encode(_FALLBACK_ENCODING).decode("cp1250", "replace") != line.text
+        line.is_encoding_guessed and line.text.encode(FALLBACK_ENCODING).decode("cp1250", "replace") != line.text
     ):
         raise ValueError("cannot detect the encoding; save the file as UTF-8, or set --encoding (such as cp1252)")
-
-
-def _parse_json_documents(text: str) -> Iterator[Any]:
-    """Yield each JSON value of *text*, such as the concatenated pages of an API's response."""
-    decoder, position = json.JSONDecoder(), 0
-    while match := _find_non_space(text, position):
-        try:
-            document, position = decoder.raw_decode(text, match.start())
-        except (ValueError, RecursionError) as error:
-            raise TableError(getattr(error, "lineno", 1), f"invalid JSON: {getattr(error, 'msg', error)}") from None
-        yield document
-
-
-def _join_cells(values: Sequence[Any]) -> str:
-    """Return JSON values as one CSV line. Values other than strings and numbers become empty cells."""
-    texts = (str(value)[: MAX_LINE_LENGTH // 4] if type(value) in (str, int, float) else "" for value in values)
-    line = ",".join('"' + " ".join(text.replace('"', '""').splitlines()) + '"' for text in texts)
-    return line.encode("utf-8", "surrogatepass").decode("utf-8", "replace")
-
-
-def _normalize_name(name: str) -> str:
-    return re.sub(r"[\W_]+", "", name.casefold())
 
 
 def _split_lines(blocks: Iterator[bytes]) -> Iterator[bytes]:

@@ -15,7 +15,7 @@ from pathlib import Path
 from mtaq.cli.parser import Subparsers
 from mtaq.config.values import parse_byte_count
 from mtaq.model.errors import ConfigError
-from mtaq.model.table import decode
+from mtaq.model.text_file import decode
 from mtaq.net.listeners import Listener, listen
 from mtaq.runtime import exits
 from mtaq.runtime.loop import run_in_loop

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import BinaryIO, NamedTuple
 
 from mtaq.model.login import AuthVerdict
-from mtaq.model.table import decode
+from mtaq.model.text_file import decode
 from mtaq.smtpauth.crypt import explain_unusable_hash, is_usable, verify_password
 
 _MAX_FILE_BYTES = 64 * 1024 * 1024

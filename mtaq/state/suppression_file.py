@@ -16,7 +16,8 @@ from datetime import datetime
 from typing import IO, Any
 from urllib.parse import unquote
 
-from mtaq.model.table import Column, Table
+from mtaq.model.table import Table
+from mtaq.model.table_columns import Column
 from mtaq.model.times import format_time, utc_now
 from mtaq.model.typed_times import parse_human_date
 from mtaq.state.rule import format_sender

@@ -13,8 +13,9 @@ from typing import NamedTuple
 from mtaq.telemetry.copy_events import get_copy_id
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history_files import MAX_RESULTS, HistorySearch
-from mtaq.telemetry.message_trace import MessageTrace, build_traces, get_transaction_id
+from mtaq.telemetry.message_trace import build_traces, get_transaction_id
 from mtaq.telemetry.query import Query
+from mtaq.telemetry.trace_types import MessageTrace
 
 #: Maximum message traces per search.
 MAX_MESSAGES = 100

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
 from mtaq.model.times import humanize_duration
 from mtaq.telemetry.copy_events import choose_reported_copies, get_copy_id, group_by_copy, is_inbox_event
@@ -28,10 +28,8 @@ from mtaq.telemetry.status_text import (
     get_message_status,
     join_with_and,
 )
+from mtaq.telemetry.trace_types import MessageTrace, Tone, TraceStep
 from mtaq.telemetry.transcript import Line, transcript_lines, unpack_transcript
-
-Tone = Literal["", "gone", "later", "held", "lost"]
-"""The display style of a step: neutral, delivered, deferred by the remote server, held by mtaq, or failed."""
 
 _TONES: Mapping[object, Tone] = {"delivered": "gone", "deferred": "later", "failed": "lost"}
 _FINAL_OUTCOMES = ("delivered", "failed")
@@ -53,56 +51,6 @@ _HOLD_REASONS = {
     "database": "the database is unavailable",
     "scheduled": "the sender scheduled it for later",
 }
-
-
-class TraceStep(NamedTuple):
-    """One step in a message trace.
-
-    Attributes:
-        event: The log event name, or ``script`` for processing by the consumer script.
-        title: A short heading.
-        text: Details in full sentences; may be empty.
-        attempt: The attempt number, for delivery attempts.
-        dialogue: The SMTP transcript, if recorded.
-        changed: The changes made by the consumer script.
-    """
-
-    at: datetime
-    event: str
-    title: str
-    text: str = ""
-    tone: Tone = ""
-    attempt: int | None = None
-    dialogue: Sequence[Line] = ()
-    changed: Sequence[Difference] = ()
-
-
-class MessageTrace(NamedTuple):
-    """The history of one copy of a message.
-
-    Attributes:
-        message_id: Empty for a rejected message, and for one that was published without an ID.
-        outcome: ``delivered``, ``deferred``, ``failed``, ``refused``, ``dropped``, ``purged``, ``consumed``,
-            ``unknown`` or ``waiting``.
-        headline: The delivery status in one sentence.
-        answer: A non-technical explanation of the status, for the sender or recipient.
-        steps: The steps in chronological order.
-        copy_id: The message ID if no copy ID was recorded.
-        parent_copy_id: The copy that a script or a resend made this one from; empty if there is none.
-        status: A more precise *outcome*; see ``MessageStatus``.
-    """
-
-    message_id: str
-    subject: str
-    sender: str
-    recipient: str
-    outcome: str
-    headline: str
-    answer: str
-    steps: Sequence[TraceStep]
-    copy_id: str = ""
-    parent_copy_id: str = ""
-    status: str = "refused"
 
 
 def build_traces(records: Iterable[Record]) -> list[MessageTrace]:

@@ -8,14 +8,12 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from mtaq.model.times import humanize_duration
 from mtaq.telemetry.event_types import CANCELLED, REPEATED
 from mtaq.telemetry.events import Record
-
-if TYPE_CHECKING:
-    from mtaq.telemetry.message_trace import MessageTrace
+from mtaq.telemetry.trace_types import MessageTrace
 
 #: The outcomes of messages that left their queue without a delivery result, by event.
 NOTE_OUTCOMES = {"message.purged": "purged", "message.consumed": "consumed", "message.missing": "unknown"}

@@ -23,7 +23,7 @@ from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import add_command, make_argument_type, print_removed, print_rows, query_database, update_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.rules.command import add_arguments
-from mtaq.model.table import TableError
+from mtaq.model.table_columns import TableError
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
 from mtaq.state.database import Database

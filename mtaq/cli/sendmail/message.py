@@ -19,7 +19,7 @@ from mtaq.mime.recipients import parse_mailboxes
 from mtaq.mime.tidy import find_fields_end, starts_with_known_headers
 from mtaq.mime.words import encode_words
 from mtaq.model.address import Address
-from mtaq.model.table import to_utf8
+from mtaq.model.text_file import to_utf8
 from mtaq.smtp.grammar import parse_mailbox
 
 _LINE_END = re.compile(rb"\r\n|\r|\n")

@@ -38,8 +38,9 @@ from mtaq.telemetry.events import Record
 from mtaq.telemetry.history import WRITE_INTERVAL_S
 from mtaq.telemetry.history_fields import describe_content, describe_envelope
 from mtaq.telemetry.lookup import find_traces, list_prefilter_strings, select_newest_ids
-from mtaq.telemetry.message_trace import MessageTrace, build_traces
+from mtaq.telemetry.message_trace import build_traces
 from mtaq.telemetry.query import Query
+from mtaq.telemetry.trace_types import MessageTrace
 
 MAX_TRACES = 20
 

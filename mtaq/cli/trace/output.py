@@ -9,8 +9,8 @@ import textwrap
 from collections.abc import Iterator, Sequence
 
 from mtaq.cli.terminal import sanitize_text
-from mtaq.telemetry.message_trace import MessageTrace, TraceStep
 from mtaq.telemetry.status_text import shorten_subject
+from mtaq.telemetry.trace_types import MessageTrace, TraceStep
 
 _SYMBOLS = {"delivered": "✓", "deferred": "…", "waiting": "…"} | dict.fromkeys(
     ("failed", "refused", "dropped", "purged"), "✗"

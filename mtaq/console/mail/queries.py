@@ -26,8 +26,8 @@ from mtaq.limits.deadlines import scale_deadline
 from mtaq.model.times import utc_now
 from mtaq.state.blocking import run_in_thread
 from mtaq.storage import catalogue
-from mtaq.telemetry.message_trace import TraceStep
 from mtaq.telemetry.query import parse_query
+from mtaq.telemetry.trace_types import TraceStep
 
 T = TypeVar("T")
 

@@ -18,8 +18,9 @@ from mtaq.console.schemas import Headline, TimeSpan, Tone, TraceDetails, TraceRo
 from mtaq.feedback.tokens import mask_return_paths
 from mtaq.telemetry.history_files import HistorySearch
 from mtaq.telemetry.lookup import find_unverified_links
-from mtaq.telemetry.message_trace import MessageTrace, TraceStep, build_traces, get_transaction_id
+from mtaq.telemetry.message_trace import build_traces, get_transaction_id
 from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX
+from mtaq.telemetry.trace_types import MessageTrace, TraceStep
 
 #: Results and bounces are logged within this time after a message's last attempt.
 LOG_DELAY_MARGIN = timedelta(seconds=10)

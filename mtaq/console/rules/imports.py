@@ -19,7 +19,7 @@ from mtaq.console.formatting import spell_count
 from mtaq.console.problems import FieldError
 from mtaq.console.rules.suppressions import SuppressionService
 from mtaq.console.schemas import Chip, ImportEffect, InvalidLine
-from mtaq.model.table import TableError
+from mtaq.model.table_columns import TableError
 from mtaq.model.times import utc_now
 from mtaq.state.suppression_file import COLUMN_NAMES, SuppressionFile, export_row
 from mtaq.state.suppression_store import SuppressionStore

@@ -8,7 +8,7 @@ from datetime import datetime
 from mtaq.console.formatting import format_percent, spell_count
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.schemas import Headline, ReportTable
-from mtaq.console.stats import feedback_rates, report_counts
+from mtaq.console.stats import aggregate_reports, feedback_rates
 
 #: Rows per report; those with the most messages come first.
 MAX_REPORT_ROWS = 500
@@ -78,7 +78,7 @@ REPORTS: dict[str, Callable[[MailIndex, datetime], ReportTable]] = {
     "failures": build_failure_report,
     "sites": build_site_report,
     "feedback": feedback_rates.build_feedback_report,
-    "dmarc": report_counts.build_dmarc_report,
-    "tls": report_counts.build_tls_report,
+    "dmarc": aggregate_reports.build_dmarc_report,
+    "tls": aggregate_reports.build_tls_report,
 }
 """The function that builds each report, by name."""

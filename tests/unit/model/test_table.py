@@ -7,7 +7,9 @@ import re
 
 import pytest
 
-from mtaq.model.table import Column, Row, Table, TableError, decode
+from mtaq.model.table import Row, Table
+from mtaq.model.table_columns import Column, TableError
+from mtaq.model.text_file import decode
 
 COLUMNS = (
     Column("email", ("e-mail", "mail"), ("address",), r"mail$"),

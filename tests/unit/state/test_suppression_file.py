@@ -8,7 +8,7 @@ import json
 import pytest
 
 from mtaq.admin.csv_export import export_suppressions
-from mtaq.model.table import TableError
+from mtaq.model.table_columns import TableError
 from mtaq.state.suppression_file import SuppressionFile, export_row
 from mtaq.state.suppressions import Suppression
 
