@@ -8,7 +8,7 @@ RUN python -m venv --without-pip /opt/mtaq \
  && /build/bin/pip --python /opt/mtaq/bin/python install \
     --no-cache-dir --disable-pip-version-check --require-hashes -r requirements/runtime.txt
 COPY pyproject.toml README.md LICENSE ./
-COPY scripts/compiling.py scripts/constructors.py scripts/
+COPY scripts/dev/compiling.py scripts/dev/constructors.py scripts/dev/
 COPY mtaq/ mtaq/
 # --build-arg COMPILE=0 skips mypyc: a much faster build, and a slower relay.
 ARG COMPILE=1

@@ -6,7 +6,8 @@ The source is parsed, so imports inside functions and for type checking count to
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -16,23 +17,23 @@ from tests.support.sources import SOURCES, parse_file
 ROOT = Path(__file__).resolve().parent.parent
 
 LAYERS = [
-    {"version", "storage"},
-    {"model"},
-    {"mime"},
-    {"smtp", "config", "telemetry", "limits"},
-    {"net"},
-    {"localdb"},
-    {"dns", "broker", "store"},
-    {"mailauth", "cluster"},
-    {"reports", "templating", "spam", "smtpauth", "hooks", "state", "client"},
+    {"version", "former_modules"},
+    {"model", "storage.catalogue", "storage.shared_file"},
+    {"protocols.mime", "protocols.tables", "config", "telemetry"},
+    {"protocols.smtp"},
+    {"protocols", "templating", "net", "limits", "runtime.ipc", "runtime.tasks", "storage.content"},
+    {"storage.sqlite", "hooks"},
+    {"broker"},
+    {"storage", "client"},
+    {"rules"},
     {"feedback"},
     {"receive", "deliver"},
-    {"admin", "diagnostics"},
+    {"admin"},
     {"console"},
-    {"cli", "runtime", "examples", "sink", "__main__"},
+    {"cli", "runtime", "examples", "__main__"},
 ]
-"""From the bottom to the top: tools, libraries with one subject each, the two services, what starts them.
-Neighbours in a layer do not know each other, but for the topmost."""
+"""From the bottom to the top. A module belongs to the longest name that matches it. The names in one layer do not
+import each other, except in the top layer."""
 
 RANK = {name: rank for rank, names in enumerate(LAYERS) for name in names}
 TOP = len(LAYERS) - 1
@@ -41,31 +42,31 @@ KEPT_TO = {
     "aio_pika": {"broker"},
     "aiormq": {"broker"},
     "pamqp": {"broker"},
-    "sqlite3": {"localdb", "broker", "examples", "console"},
-    "sqlalchemy": {"state"},
+    "sqlite3": {"storage", "broker", "examples", "console"},
+    "sqlalchemy": {"rules"},
     "python_socks": {"net"},
-    "psycopg": {"state", "cluster", "examples"},
-    "re2": {"state", "templating"},
-    "dns": {"dns"},
+    "psycopg": {"rules", "storage", "examples"},
+    "re2": {"rules", "templating"},
+    "dns": {"protocols.dns"},
     "aiosmtpd": {"hooks"},
-    "socket": {"net", "receive", "dns", "state"},
+    "socket": {"net", "runtime.ipc", "receive", "protocols.dns", "rules"},
     "prometheus_client": {"telemetry"},
     "opentelemetry": {"telemetry"},
-    "argparse": {"cli", "runtime", "examples", "sink"},
+    "argparse": {"cli", "runtime", "examples"},
     "h11": {"net"},
     "httpcore2": {"net"},
-    "nh3": {"mime"},
-    "aiosmtplib": {"cli", "diagnostics"},
-    "dkim": {"diagnostics"},
-    "spf": {"diagnostics"},
-    "authres": {"mailauth"},
-    "flufl": {"reports"},
+    "nh3": {"protocols.mime"},
+    "aiosmtplib": {"admin.diagnostics", "cli"},
+    "dkim": {"admin.diagnostics"},
+    "spf": {"admin.diagnostics"},
+    "authres": {"protocols.mailauth"},
+    "flufl": {"protocols.reports"},
     "css_inline": {"templating"},
-    "obstore": {"store", "examples"},
-    "checkdmarc": {"diagnostics"},
-    "tnefparse": {"mime"},
-    "compressed_rtf": {"mime"},
-    "quotequail": {"mime"},
+    "obstore": {"storage.content", "examples"},
+    "checkdmarc": {"admin.diagnostics"},
+    "tnefparse": {"protocols.mime"},
+    "compressed_rtf": {"protocols.mime"},
+    "quotequail": {"protocols.mime"},
     "fastapi": {"console"},
     "starlette": {"console"},
     "pydantic": {"console"},
@@ -77,9 +78,9 @@ KEPT_TO = {
 OPENS_SOCKETS = {"open_connection", "open_unix_connection", "start_server", "start_unix_server", "create_connection",
                  "create_server", "create_unix_connection", "create_unix_server", "create_datagram_endpoint",
                  "sock_connect", "sock_accept", "socket", "socketpair", "fromfd"}  # fmt: skip
-MAY_OPEN_SOCKETS = {"net", "dns"}
-SINK = "sink"
-"""The test SMTP server is independent of the code that it tests, so it opens its own sockets."""
+MAY_OPEN_SOCKETS = {"net", "runtime.ipc", "protocols.dns"}
+SINK = {"cli.sink"}
+"""The test SMTP server injects faults into its connections, so it opens its own sockets."""
 
 
 def module_of(path: Path) -> str:
@@ -88,8 +89,15 @@ def module_of(path: Path) -> str:
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
+def is_in(module: str, packages: Iterable[str]) -> bool:
+    return any(f"{module}.".startswith(f"mtaq.{package}.") for package in packages)
+
+
 def package_of(module: str) -> str:
-    return [*module.split("."), ""][1]
+    """The entry of ``LAYERS`` that a module belongs to; empty if there is none."""
+    if module.startswith("mtaq.storage.items"):
+        return "storage.catalogue"
+    return max((package for package in RANK if is_in(module, [package])), key=len, default="")
 
 
 def imports_of(tree: ast.AST) -> Iterator[str]:
@@ -111,9 +119,9 @@ def find_violations(module: str, tree: ast.AST) -> list[str]:
         first = imported.split(".")[0]
         if first == "mtaq" and not may_import(package, package_of(imported)):
             found.append(f"{module} imports {imported}")
-        if package not in KEPT_TO.get(first, {package}) and package != SINK:
+        if first in KEPT_TO and not is_in(module, KEPT_TO[first] | SINK):
             found.append(f"{module} imports {imported}")
-    if package not in MAY_OPEN_SOCKETS and package != SINK:
+    if not is_in(module, MAY_OPEN_SOCKETS | SINK):
         found += [f"{module} calls {name}" for name in called(tree) & OPENS_SOCKETS]
     return found
 
@@ -122,7 +130,7 @@ def may_import(importer: str, imported: str) -> bool:
     """Return whether the layers allow one package to import another."""
     if importer == imported or imported == "":
         return True
-    rank, below = RANK.get(importer, 0), RANK[imported]
+    rank, below = RANK.get(importer, 1), RANK[imported]
     return below < rank or rank == below == TOP
 
 
@@ -138,7 +146,17 @@ def test_module_respects_import_layers_and_io_boundaries(path):
 
 
 def test_every_package_is_assigned_to_a_layer():
-    assert {package_of(module_of(path)) for path in SOURCES} - {""} <= RANK.keys()
+    assert [module for module in map(module_of, SOURCES) if not package_of(module)] == ["mtaq"]
+
+
+def test_modules_have_no_import_cycles():
+    trees = {module_of(path): parse_file(path) for path in SOURCES}
+    imports = {
+        module: {name if name in trees else name.rpartition(".")[0] for name in imports_of(tree)} - {module}
+        for module, tree in trees.items()
+    }
+    assert "mtaq.deliver.results" in imports["mtaq.deliver.service"]
+    TopologicalSorter(imports).prepare()  # the CycleError names the modules
 
 
 @pytest.mark.parametrize(
@@ -146,10 +164,10 @@ def test_every_package_is_assigned_to_a_layer():
     [
         ("mtaq.receive.x", "from mtaq.deliver import intake"),
         ("mtaq.net.x", "import mtaq.broker.port"),
-        ("mtaq.smtp.x", "def f():\n    from mtaq.net import streams"),
+        ("mtaq.protocols.smtp.x", "def f():\n    from mtaq.net import streams"),
         ("mtaq.model.x", "from mtaq.config import Settings"),
         ("mtaq.config.x", "from mtaq.telemetry.events import EventLog"),
-        ("mtaq.broker.x", "from mtaq import dns"),
+        ("mtaq.broker.x", "from mtaq import rules"),
         ("mtaq.deliver.x", "import aio_pika"),
         ("mtaq.net.x", "import sqlite3"),
         ("mtaq.deliver.x", "from dns import resolver"),
@@ -165,7 +183,10 @@ def test_import_checker_detects_layer_and_io_violations(module, source):
 @pytest.mark.parametrize(
     ("module", "source"),
     [
-        ("mtaq.receive.x", "from mtaq.smtp import grammar\nfrom mtaq.receive import ports\nimport mtaq.version"),
+        (
+            "mtaq.receive.x",
+            "from mtaq.protocols.smtp import grammar\nfrom mtaq.receive import ports\nimport mtaq.version",
+        ),
         ("mtaq.broker.x", "import aio_pika, sqlite3\nfrom mtaq.model import errors"),
         ("mtaq.cli", "from mtaq.receive import x\nfrom mtaq.cli import y"),
         ("mtaq.net.x", "import socket"),

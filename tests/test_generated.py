@@ -12,8 +12,8 @@ ROOT = Path(__file__).resolve().parent.parent
 
 
 def load_generate():
-    """Import ``scripts/generate``, which has no ``.py`` extension."""
-    loader = SourceFileLoader("generate", str(ROOT / "scripts" / "generate"))
+    """Import ``scripts/dev/generate``, which has no ``.py`` extension."""
+    loader = SourceFileLoader("generate", str(ROOT / "scripts" / "dev" / "generate"))
     spec = spec_from_loader("generate", loader)
     module = module_from_spec(spec)
     loader.exec_module(module)
@@ -25,7 +25,7 @@ FILES = load_generate().FILES
 
 @pytest.mark.parametrize("name", FILES)
 def test_generated_file_is_up_to_date(name):
-    assert (ROOT / name).read_text(encoding="utf-8") == FILES[name](), "run .venv/bin/python scripts/generate"
+    assert (ROOT / name).read_text(encoding="utf-8") == FILES[name](), "run .venv/bin/python scripts/dev/generate"
 
 
 @pytest.mark.slow

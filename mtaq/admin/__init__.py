@@ -1,1 +1,1 @@
-"""Operator actions shared by the CLI, the web console and the API."""
+"""Operator actions and health checks, shared by the CLI, the web console and the API."""

@@ -1,6 +1,6 @@
 """Cancel queued mail, for ``mtaq cancel``, the console and the API.
 
-A request is saved as a condition with a cutoff time (``mtaq.state.cancellations``), so it also stops mail that workers
+A request is saved as a condition with a cutoff time (``mtaq.rules.cancellations``), so it also stops mail that workers
 and scripts are holding. Mail from other AMQP programs has no arrival time to compare, so the count gives it one.
 
 A message is reported as cancelled only on evidence: a scan marked it in the outbox, it was still in the inbox after the
@@ -25,10 +25,8 @@ from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.admin.history import find_deliveries, record_events
 from mtaq.admin.scan import scan_all
 from mtaq.broker.port import REMOVE, Broker, Removal, ScanSelector
-from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.deliver.cancellation import Candidate, can_match_queued, excludes_by_subject
-from mtaq.deliver.claimed import ensure_id
 from mtaq.deliver.delays.auto_requeue import PROPAGATION_S, SweepLock
 from mtaq.model.amqp_headers import (
     ARRIVED_HEADER,
@@ -42,13 +40,15 @@ from mtaq.model.copies import format_amqp_id
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, ScanCounts, ScannedMessage, copy_for_republish
 from mtaq.model.times import to_unix_ms, utc_now
-from mtaq.state.audit_log import Author
-from mtaq.state.cancellations import ANY_RECIPIENT, Cancellation, Receipt, Target, read_receipts, save_cancellation
-from mtaq.state.database import Database, StateUnavailable, run_with_database
+from mtaq.rules.audit_log import Author
+from mtaq.rules.cancellations import ANY_RECIPIENT, Cancellation, Receipt, Target, read_receipts, save_cancellation
+from mtaq.rules.database import Database, StateUnavailable, run_with_database
+from mtaq.storage.history.pending import PendingMessage, build_inbox_target
+from mtaq.storage.history.writer import WRITE_INTERVAL_S
+from mtaq.storage.journal.claimed import ensure_id
+from mtaq.storage.stores import open_stores
 from mtaq.telemetry.event_types import MESSAGE_CANCELLED, MESSAGE_PURGED, Event
-from mtaq.telemetry.history import WRITE_INTERVAL_S
 from mtaq.telemetry.message_trace import get_transaction_id
-from mtaq.telemetry.pending import PendingMessage, build_inbox_target
 from mtaq.telemetry.query import Query
 
 T = TypeVar("T")

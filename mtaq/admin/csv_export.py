@@ -7,8 +7,8 @@ import io
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
-from mtaq.state.suppression_file import COLUMN_NAMES, export_row
-from mtaq.state.suppressions import Suppression
+from mtaq.rules.suppression_file import COLUMN_NAMES, export_row
+from mtaq.rules.suppressions import Suppression
 
 _ROWS_PER_CHUNK = 1000
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 import orjson
 
 from mtaq.broker.port import Broker
-from mtaq.deliver.delays.requeue import parse_properties
+from mtaq.broker.requeue import parse_properties
 from mtaq.model.amqp_headers import ARRIVED_HEADER, DEAD_QUEUE_HEADER, REDELIVERED_HEADER, REQUEUE, is_returned_result
 from mtaq.model.errors import BadMessage, UnconfirmedPublish
 from mtaq.model.queue_message import (

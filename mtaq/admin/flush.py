@@ -6,9 +6,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from mtaq.broker.port import Broker
+from mtaq.broker.requeue import REPUBLISH_HEADERS, QueuedMail, RequeueFilter
 from mtaq.config import Settings
 from mtaq.deliver.delays.auto_requeue import SweepLock
-from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS, QueuedMail, RequeueFilter
 from mtaq.model.queue_message import ScanCounts, ScannedMessage
 
 

@@ -10,17 +10,17 @@ from datetime import datetime
 from itertools import islice
 from pathlib import Path
 
-from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.model.copies import find_parent_id
 from mtaq.model.identity import parse_id_time
 from mtaq.model.times import utc_now
 from mtaq.storage import catalogue
+from mtaq.storage.history.fields import describe_content, describe_envelope, may_edit_subject
+from mtaq.storage.history.files import HistorySearch
+from mtaq.storage.history.writer import MAX_PENDING, HistoryLimits, HistoryWriter
+from mtaq.storage.stores import open_stores
 from mtaq.telemetry.event_types import LEVEL_NAMES, MESSAGE_INJECTED, Event
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history import MAX_PENDING, HistoryLimits, HistoryWriter
-from mtaq.telemetry.history_fields import describe_content, describe_envelope, may_edit_subject
-from mtaq.telemetry.history_files import HistorySearch
 
 #: The history is searched newest first, for this long.
 _SEARCH_TIMEOUT_S = 5.0

@@ -14,7 +14,6 @@ from mtaq.admin.history import record_injections
 from mtaq.broker.port import Broker
 from mtaq.config import Settings
 from mtaq.deliver.attempt_result import HostFailure
-from mtaq.deliver.claimed import validate_result_queues
 from mtaq.deliver.intake import parse_envelope
 from mtaq.feedback.outgoing import check_list_name
 from mtaq.model.copies import (
@@ -30,8 +29,9 @@ from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.outbox import build_outbox_properties, decode_outbox
 from mtaq.model.queue_message import INBOX_TYPE, OUTBOX_TYPE, QueueMessage
 from mtaq.model.times import utc_now
-from mtaq.store.content import MessageStore, open_message_store
-from mtaq.store.offload import OFFLOAD_THRESHOLD_BYTES, offload_queue_message
+from mtaq.storage.content.offload import OFFLOAD_THRESHOLD_BYTES, offload_queue_message
+from mtaq.storage.content.store import MessageStore, open_message_store
+from mtaq.storage.journal.claimed import validate_result_queues
 from mtaq.templating.render import check_template
 
 PUBLISH_TIMEOUT_S = 30.0

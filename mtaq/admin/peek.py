@@ -11,16 +11,16 @@ import email.policy
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from mtaq.broker.requeue import DelayReason, QueuedMail
 from mtaq.config.storage import StorageOptions
-from mtaq.deliver.delays.requeue import DelayReason, QueuedMail
-from mtaq.mime.markup import text_of_html
 from mtaq.model.amqp_headers import DEAD_REASON_HEADER
 from mtaq.model.codec import CONTENT_PROPERTIES, HEADER_PROPERTIES, get_inline_content, is_stored
 from mtaq.model.errors import BadMessage, ContentLost, StoreUnavailable
 from mtaq.model.masking import mask_invalid_json
 from mtaq.model.queue_message import ScannedMessage
 from mtaq.model.stored_key import parse_key
-from mtaq.store.content import open_message_store
+from mtaq.protocols.mime.markup import text_of_html
+from mtaq.storage.content.store import open_message_store
 
 #: How much of the content is parsed to find the subject and body text.
 _MAX_PARSED_BYTES = 256 * 1024

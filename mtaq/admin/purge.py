@@ -11,16 +11,16 @@ from typing import Any
 from mtaq.admin.history import record_events
 from mtaq.admin.scan import scan_all
 from mtaq.broker.port import REMOVE, Broker, Removal
+from mtaq.broker.requeue import QueuedMail
 from mtaq.broker.setup import get_script_queue_names
 from mtaq.config import Settings
 from mtaq.config.values import parse_fractional_seconds
-from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.copies import identify
 from mtaq.model.queue_message import RESULT_TYPE, ScanCounts, ScannedMessage
 from mtaq.model.times import parse_time, utc_now
+from mtaq.storage.history.fields import describe_envelope
 from mtaq.telemetry.event_types import MESSAGE_PURGED
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history_fields import describe_envelope
 
 
 class OlderThan:

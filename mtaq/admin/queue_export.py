@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.broker.port import Broker
-from mtaq.deliver.delays.requeue import parse_properties
+from mtaq.broker.requeue import parse_properties
 from mtaq.model.amqp_headers import ARRIVED_HEADER, IMPORT, IMPORT_HEADER
 from mtaq.model.codec import CONTENT_PROPERTIES, is_stored
 from mtaq.model.copies import is_mtaq_amqp_id
@@ -29,7 +29,7 @@ from mtaq.model.identity import parse_id_time
 from mtaq.model.queue_message import QueueMessage, ScannedMessage
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.model.times import format_time, parse_time, to_unix_ms, utc_now
-from mtaq.store.content import MessageStore
+from mtaq.storage.content.store import MessageStore
 from mtaq.templating.render import list_attachment_keys
 
 _PUBLISH_TIMEOUT_S = 60.0

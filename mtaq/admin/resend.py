@@ -17,13 +17,13 @@ from mtaq.admin.dead_letters import requeue_dead
 from mtaq.admin.inject import Injection, inject_message, prepare_injection
 from mtaq.admin.resend_search import Copy, CopySearch
 from mtaq.broker.port import Broker
+from mtaq.broker.requeue import QueuedMail
 from mtaq.config import Settings
-from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.codec import is_stored
 from mtaq.model.errors import BadMessage, ContentLost, StoreUnavailable
 from mtaq.model.queue_message import INBOX_TYPE, ScannedMessage
 from mtaq.model.stored_key import parse_key
-from mtaq.store.content import open_message_store
+from mtaq.storage.content.store import open_message_store
 
 _STILL_QUEUED_REASON = "the message is still queued. To retry a deferred message now, use `mtaq flush --id ID`"
 #: Properties that describe the original delivery and must not carry over.

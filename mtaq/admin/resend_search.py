@@ -8,9 +8,9 @@ from typing import Any, Literal
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.broker.port import Broker
+from mtaq.broker.requeue import QueuedMail
 from mtaq.broker.setup import archive_queues
 from mtaq.config import Settings
-from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.amqp_headers import DEAD_QUEUE_HEADER, OUTCOME_HEADER, is_returned_result
 from mtaq.model.codec import is_stored
 from mtaq.model.errors import UnconfirmedPublish

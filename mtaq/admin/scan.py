@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from mtaq.broker.port import Broker, ScanSelector
-from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS
+from mtaq.broker.requeue import REPUBLISH_HEADERS
 from mtaq.model.queue_message import ScanCounts
 
 #: Scans skip the two shortest delay queues, whose messages reach the main queue within this time.

@@ -18,10 +18,6 @@ from mtaq.broker.port import Broker
 from mtaq.broker.setup import broker_max_bytes
 from mtaq.config import Settings
 from mtaq.deliver.contents import MAX_LOADED_BYTES, needs_store
-from mtaq.mime.edit import edit_headers
-from mtaq.mime.extract import extract_shared_fields
-from mtaq.mime.headers import find_special_headers
-from mtaq.mime.received import build_missing_headers
 from mtaq.model.address import Address, address_parts
 from mtaq.model.codec import encode_content, get_inline_content, is_stored, set_inline_content
 from mtaq.model.copies import add_envelope, compute_checksum, derive_copy_id, fingerprint_content
@@ -31,10 +27,14 @@ from mtaq.model.outbox import decode_outbox, parse_outbox_properties
 from mtaq.model.queue_message import QueueMessage
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.model.times import format_time, utc_now
+from mtaq.protocols.mime.edit import edit_headers
+from mtaq.protocols.mime.extract import extract_shared_fields
+from mtaq.protocols.mime.headers import find_special_headers
+from mtaq.protocols.mime.received import build_missing_headers
+from mtaq.protocols.smtp.grammar import parse_mailbox, to_a_label_domain
 from mtaq.receive.publish import publish_all
-from mtaq.smtp.grammar import parse_mailbox, to_a_label_domain
-from mtaq.store.content import MessageStore
-from mtaq.store.offload import offload_content
+from mtaq.storage.content.offload import offload_content
+from mtaq.storage.content.store import MessageStore
 from mtaq.templating.compose import Fetch, has_property, remove_bcc
 from mtaq.templating.mailboxes import fold_addresses
 from mtaq.templating.render import add_sample_link, check_bcc, is_personalized, render_message

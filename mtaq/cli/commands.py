@@ -20,7 +20,7 @@ class CliCommand(NamedTuple):
 def _load_rule_commands() -> dict[str, CliCommand]:
     """Return a command for each rule type module, summarized by the first line of its docstring."""
     commands = {}
-    for path in sorted((Path(__file__).parent.parent / "state" / "rules").glob("[!_]*.py")):
+    for path in sorted((Path(__file__).parent.parent / "rules" / "types").glob("[!_]*.py")):
         with path.open(encoding="utf-8") as file:
             summary = file.readline().strip('"\n').rstrip(".")
         commands[path.stem.replace("_", "-")] = CliCommand("mtaq.cli.rules.command", summary[0].lower() + summary[1:])
@@ -73,7 +73,9 @@ COMMAND_GROUPS: dict[str, dict[str, CliCommand]] = {
     "Sending and testing": {
         "send": CliCommand("mtaq.cli.sendmail.command", "submit a message from standard input (sendmail-compatible)"),
         "render": CliCommand("mtaq.cli.render", "render a templated message as an .eml file without sending it"),
-        "sink": CliCommand("mtaq.sink.main", "run a test SMTP server that accepts all mail and can simulate failures"),
+        "sink": CliCommand(
+            "mtaq.cli.sink.main", "run a test SMTP server that accepts all mail and can simulate failures"
+        ),
         "check-auth": CliCommand(
             "mtaq.cli.checks.auth",
             "test an SMTP AUTH login; exits with 0 if accepted, 77 if rejected, 75 if the backend is down",

@@ -6,13 +6,13 @@ import argparse
 import sys
 from collections.abc import Callable
 
+from mtaq.admin.diagnostics.directories import find_directory_problems
 from mtaq.cli.checks.users_files import check_users_files
 from mtaq.cli.parser import Subparsers, did_you_mean
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.config import Settings
 from mtaq.config.render import render_effective, render_example, render_reference
 from mtaq.config.table import ALIASES, OPTIONS
-from mtaq.diagnostics.directories import find_directory_problems
 from mtaq.runtime import exits
 
 
@@ -71,7 +71,7 @@ def _check_tls_report_signing(settings: Settings) -> str | None:
         return None
     from mtaq.cli.helpers import read_database_if_available  # the other subcommands need no database
     from mtaq.model.times import utc_now
-    from mtaq.state.patterns import covering_domains
+    from mtaq.rules.patterns import covering_domains
 
     dkim_keys = read_database_if_available(settings, lambda database: database.list_rules("dkim_keys")) or []
     signed_domains = {name for key in dkim_keys if not key.is_expired(utc_now()) for name in key.signs}

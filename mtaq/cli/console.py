@@ -15,8 +15,8 @@ from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.config import Settings
 from mtaq.model.errors import ConfigError
 from mtaq.model.times import utc_now
-from mtaq.net.control import ControlChannel
 from mtaq.runtime import exits
+from mtaq.runtime.ipc.control import ControlChannel
 from mtaq.runtime.logs import open_log
 from mtaq.runtime.loop import run_in_loop
 from mtaq.telemetry.events import EventLog
@@ -84,7 +84,7 @@ async def run_console_worker(
     """Run the console as a worker until the supervisor stops it or exits."""
     from mtaq.console.main import WebConsole
     from mtaq.net.listeners import Listener
-    from mtaq.telemetry.tasks import BackgroundTasks
+    from mtaq.runtime.tasks import BackgroundTasks
 
     async def discard_messages() -> None:
         while await control_channel.receive() is not None:

@@ -32,9 +32,9 @@ from mtaq.runtime import exits
 from mtaq.storage import catalogue
 
 if TYPE_CHECKING:
-    from mtaq.state.audit_log import Author
-    from mtaq.state.database import Database
-    from mtaq.state.rule import Row
+    from mtaq.rules.audit_log import Author
+    from mtaq.rules.database import Database
+    from mtaq.rules.rule import Row
 
 T = TypeVar("T")
 
@@ -86,7 +86,7 @@ def read_database_if_available(settings: Settings, operation: Callable[[Database
     default_path = Path(settings.process.data_directory, catalogue.RULES_DB)
     if settings.state.database_address is None and not default_path.exists():
         return None
-    from mtaq.state.database import StateUnavailable
+    from mtaq.rules.database import StateUnavailable
 
     try:
         with _PRIVILEGE_LOCK:  # `mtaq doctor` calls this from several threads
@@ -116,7 +116,7 @@ def get_missing_config_warning(settings: Settings) -> str | None:
 
 def get_current_author() -> Author:
     """Return the current user for the audit log; under ``sudo``, the user who invoked it."""
-    from mtaq.state.audit_log import Author  # slow to import, and most commands don't need it
+    from mtaq.rules.audit_log import Author  # slow to import, and most commands don't need it
 
     try:
         name = pwd.getpwuid(os.getuid()).pw_name
@@ -127,7 +127,7 @@ def get_current_author() -> Author:
 
 def audit_operation(settings: Settings, author: Author, command: str) -> None:
     """Record a completed queue operation in the audit log. A failure only prints a warning."""
-    from mtaq.state.database import StateUnavailable
+    from mtaq.rules.database import StateUnavailable
 
     try:
         asyncio.run(
@@ -142,8 +142,8 @@ def audit_operation(settings: Settings, author: Author, command: str) -> None:
 def _run_or_exit(
     settings: Settings, operation: Callable[[Database], T], *, notify: bool, timeout_s: float = _DATABASE_TIMEOUT_S
 ) -> T:
-    from mtaq.state.database import StateUnavailable  # slow to import, and most commands don't need it
-    from mtaq.state.store import TooManyRules
+    from mtaq.rules.database import StateUnavailable  # slow to import, and most commands don't need it
+    from mtaq.rules.store import TooManyRules
 
     author = get_current_author() if notify else None
     try:
@@ -173,7 +173,7 @@ async def _run_in_database(
     settings: Settings, operation: Callable[[Database], T], *, timeout_s: float, notify: bool = False,
     author: Author | None = None,
 ) -> T:  # fmt: skip
-    from mtaq.state.database import run_with_database
+    from mtaq.rules.database import run_with_database
 
     result = await run_with_database(settings.database_address, operation, author=author, timeout_s=timeout_s)
     if notify and settings.state.cluster_exchange is not None:

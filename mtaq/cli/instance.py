@@ -20,9 +20,9 @@ from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.terminal import exit_with_error
 from mtaq.config import Settings
 from mtaq.model.queue_message import WAITING_FOR_DATABASE
-from mtaq.net.control_socket import TIMEOUT_S, send_control_request
-from mtaq.net.run_directory import RunningSupervisor, find_supervisors
 from mtaq.runtime import exits
+from mtaq.runtime.ipc.control_socket import TIMEOUT_S, send_control_request
+from mtaq.runtime.ipc.run_directory import RunningSupervisor, find_supervisors
 
 _CONNECT_RETRY_S = 0.1
 
@@ -97,10 +97,10 @@ def _run_status(args: argparse.Namespace) -> int:
     if not supervisors and not args.json:
         print(f"no instance is running in {settings.process.run_directory}")
         return exits.UNAVAILABLE
+    from mtaq.admin.diagnostics.health.assessment import assess
+    from mtaq.admin.diagnostics.health.observation import Observation, observe
+    from mtaq.admin.diagnostics.health.processes import ProcessHealth
     from mtaq.cli.checks.output import print_finding  # these are slow to import, and `mtaq health` runs often
-    from mtaq.diagnostics.health.assessment import assess
-    from mtaq.diagnostics.health.observation import Observation, observe
-    from mtaq.diagnostics.health.processes import ProcessHealth
 
     empty_observation = Observation(settings=settings, now=time.time(), processes=ProcessHealth(supervisors=[]))
     observation = asyncio.run(observe(settings)) if supervisors else empty_observation

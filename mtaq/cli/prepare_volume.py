@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from mtaq.model.errors import MtaqError
-from mtaq.smtpauth.crypt import hash_password
+from mtaq.receive.auth.crypt import hash_password
 from mtaq.storage import catalogue
 
 #: The user and group of the official RabbitMQ and PostgreSQL images.
@@ -58,7 +58,7 @@ def import_old_volume(data_directory: Path, old_volume: Path) -> None:
     marker = data_directory / catalogue.VOLUME_IMPORTED
     if marker.exists() or not any(old_volume.iterdir()):
         return
-    from mtaq.state.merge_data import merge_data_directory  # slow to import, and rarely needed
+    from mtaq.rules.merge_data import merge_data_directory  # slow to import, and rarely needed
 
     report = "".join(f"{line}\n" for line in merge_data_directory(old_volume, data_directory))
     _write_file(marker, report)

@@ -15,15 +15,15 @@ from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.terminal import print_error
 from mtaq.config import Settings
 from mtaq.deliver.contents import ContentLoader, needs_store
-from mtaq.mime.edit import edit_headers
 from mtaq.model.errors import BadMessage, ContentLost, StoreError
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.times import utc_now
+from mtaq.protocols.mime.edit import edit_headers
+from mtaq.protocols.smtp.data import normalize_line_endings
 from mtaq.runtime import exits
 from mtaq.runtime.loop import run_in_loop
-from mtaq.smtp.data import normalize_line_endings
-from mtaq.store.content import open_message_store
+from mtaq.storage.content.store import open_message_store
 from mtaq.telemetry.events import EventLog, open_sink
 from mtaq.templating.render import add_sample_link, render_message
 

@@ -17,16 +17,16 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from mtaq.admin.diagnostics.directories import find_directory_problems
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit, load_settings
 from mtaq.config import Settings, split_cpus_between_roles
-from mtaq.diagnostics.directories import find_directory_problems
 from mtaq.model.errors import ConfigError
 from mtaq.model.extras import describe_missing_extra
-from mtaq.net.run_directory import register_supervisor
 from mtaq.runtime import exits
+from mtaq.runtime.ipc.run_directory import register_supervisor
 from mtaq.storage import catalogue
-from mtaq.store.directory import prepare_directory
+from mtaq.storage.content.directory import prepare_directory
 
 if TYPE_CHECKING:
     from mtaq.net.listeners import Listener

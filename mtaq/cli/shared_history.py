@@ -10,12 +10,12 @@ from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 
 from mtaq.cli.run import create_directories, raise_descriptor_limit
-from mtaq.cluster.database import DatabaseUnavailable
-from mtaq.cluster.history import SYNC_INTERVAL_S, HistorySync
-from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.model.errors import ConfigError
 from mtaq.runtime import exits
+from mtaq.storage.history.shared import SYNC_INTERVAL_S, HistorySync
+from mtaq.storage.postgresql.database import DatabaseUnavailable
+from mtaq.storage.stores import open_stores
 
 
 class SharedHistory:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from mtaq.broker.port import Broker
+from mtaq.broker.requeue import QueuedMail
 from mtaq.cli.helpers import add_command, print_rows
 from mtaq.cli.instance import find_supervisors_or_exit
 from mtaq.cli.parser import Subparsers
@@ -20,10 +21,9 @@ from mtaq.cli.queue.helpers import run_with_broker
 from mtaq.cli.settings import load_or_exit
 from mtaq.cli.terminal import exit_with_error
 from mtaq.config import Settings
-from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.queue_message import ScannedMessage
-from mtaq.net.control_socket import send_control_request
 from mtaq.runtime import exits
+from mtaq.runtime.ipc.control_socket import send_control_request
 
 #: Columns that are summed across processes. The others are the same in every process.
 _SUMMED_COLUMNS = ("ready", "connections", "opening", "idle", "messages-per-minute")

@@ -23,7 +23,7 @@ from mtaq.model.stored_key import new_object_name, parse_key
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
 from mtaq.runtime.loop import run_in_loop
-from mtaq.store.content import MessageStore, open_message_store
+from mtaq.storage.content.store import MessageStore, open_message_store
 
 T = TypeVar("T")
 _TEST_CONTENT = b"mtaq store check\r\n"

@@ -47,7 +47,7 @@ from mtaq.model.errors import (
     TopologyMismatch,
 )
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
-from mtaq.store.content import MessageStore
+from mtaq.storage.content.store import MessageStore
 
 #: Delay after a broker outage, and between checks for a missing queue.
 _RETRY_DELAY_S = 1.0

@@ -8,7 +8,7 @@ from pathlib import Path
 from mtaq.config.errors import ConfigProblems
 from mtaq.config.reader import PATH_VARIABLE, read_file
 from mtaq.model.secret_file import decode_secret
-from mtaq.store.objects import MARKER_NAME
+from mtaq.storage.content.objects import MARKER_NAME
 
 _BROKER_VARIABLE = "MTAQ_RABBITMQ_ADDRESS"
 _STORAGE_VARIABLE = "MTAQ_STORAGE_ADDRESS"

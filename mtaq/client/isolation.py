@@ -36,7 +36,7 @@ from mtaq.model.amqp_headers import (
 )
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
-from mtaq.telemetry.tasks import BackgroundTasks
+from mtaq.runtime.tasks import BackgroundTasks
 
 MAX_CRASHES = 5
 #: One interruption is an ordinary restart.

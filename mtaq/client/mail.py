@@ -16,16 +16,16 @@ from io import BytesIO
 from itertools import chain
 from typing import Any
 
-from mtaq.mime.addresses import extract_addresses
-from mtaq.mime.headers import find_special_headers, header_end, iter_fields
-from mtaq.mime.policy import SMTP_POLICY
-from mtaq.mime.received import build_missing_headers
-from mtaq.mime.recipients import extract_recipients, parse_mailboxes
-from mtaq.mime.tidy import remove_hidden_headers
-from mtaq.mime.words import decode_header_bytes
 from mtaq.model.codec import encode_content
 from mtaq.model.identity import recipient_id, transaction_id
-from mtaq.smtp.grammar import parse_mailbox
+from mtaq.protocols.mime.addresses import extract_addresses
+from mtaq.protocols.mime.headers import find_special_headers, header_end, iter_fields
+from mtaq.protocols.mime.policy import SMTP_POLICY
+from mtaq.protocols.mime.received import build_missing_headers
+from mtaq.protocols.mime.recipients import extract_recipients, parse_mailboxes
+from mtaq.protocols.mime.tidy import remove_hidden_headers
+from mtaq.protocols.mime.words import decode_header_bytes
+from mtaq.protocols.smtp.grammar import parse_mailbox
 
 #: Used instead of ``server-id`` in ``message-id``.
 _SENDER_ID = "script"

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Self
 
 from mtaq.client.encoding import correlation_id, encode_json, resolve_priority, to_seconds
 from mtaq.client.forwarding import Publication
-from mtaq.mime.policy import SMTP_POLICY
 from mtaq.model.amqp_headers import FORWARD, ORIGIN_HEADER, REDELIVERED_HEADER, SCRIPT_HEADER, TRIES_HEADER
 from mtaq.model.codec import (
     CONTENT_PROPERTIES,
@@ -39,10 +38,11 @@ from mtaq.model.errors import BadMessage
 from mtaq.model.legacy_ids import legacy_script_copy_id, needs_legacy_copy_ids
 from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage
 from mtaq.model.stored_key import StoredKey, parse_key
-from mtaq.store.content import MessageStore
+from mtaq.protocols.mime.policy import SMTP_POLICY
+from mtaq.storage.content.store import MessageStore
 
 if TYPE_CHECKING:
-    from mtaq.mime.body import Attachment, Body
+    from mtaq.protocols.mime.body import Attachment, Body
 
 _UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 
@@ -211,7 +211,7 @@ class Message(MutableMapping[str, Any]):
         return self._decode().reply_text
 
     def _decode(self) -> Body:
-        from mtaq.mime.body import Body  # slow to import, and many scripts never read the body
+        from mtaq.protocols.mime.body import Body  # slow to import, and many scripts never read the body
 
         source = [self._properties.get(name) for name in (*CONTENT_PROPERTIES, *STORED_PROPERTIES)]
         if self._decoded is None or self._decoded[0] != source:

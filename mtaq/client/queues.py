@@ -35,8 +35,8 @@ from mtaq.model.amqp_headers import REDELIVERED_HEADER
 from mtaq.model.errors import BadMessage, ConfigError, TopologyMismatch
 from mtaq.model.identity import RANDOM_BYTES
 from mtaq.model.queue_message import QueueMessage, QueueSpec
-from mtaq.store.content import MessageStore
-from mtaq.store.offload import OFFLOAD_THRESHOLD_BYTES, offload_content, offload_queue_message
+from mtaq.storage.content.offload import OFFLOAD_THRESHOLD_BYTES, offload_content, offload_queue_message
+from mtaq.storage.content.store import MessageStore
 
 #: The RabbitMQ 3.x message size limit; a broker with a lower limit rejects the publish.
 _MAX_SIZE_BYTES = 128 << 20

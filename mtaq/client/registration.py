@@ -9,7 +9,7 @@ import time
 
 from mtaq.broker import Broker
 from mtaq.model.errors import BrokerError
-from mtaq.telemetry.tasks import BackgroundTasks
+from mtaq.runtime.tasks import BackgroundTasks
 
 #: A queue in use is registered again this often, because its registration is dropped if it is deleted for a while.
 _REFRESH_S = 300.0

@@ -17,7 +17,7 @@ from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.consumer_status import ConsumerStatus, decode_query, status_exchange
 from mtaq.client.consumption import Consumption
 from mtaq.model.errors import BrokerError
-from mtaq.telemetry.tasks import BackgroundTasks
+from mtaq.runtime.tasks import BackgroundTasks
 
 _RETRY_DELAY_S = 30.0
 _TIMEOUT_S = 5.0

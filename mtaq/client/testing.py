@@ -28,12 +28,12 @@ from mtaq.client.encoding import encode_new_message, new_copy_id
 from mtaq.client.mail import find_sender
 from mtaq.client.message import Message
 from mtaq.client.unacked import TrackedDelivery
-from mtaq.mime.recipients import extract_recipients
 from mtaq.model.codec import encode_content
 from mtaq.model.errors import UnconfirmedPublish
 from mtaq.model.queue_message import INBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from mtaq.model.times import format_time, utc_now
-from mtaq.smtp.data import normalize_line_endings
+from mtaq.protocols.mime.recipients import extract_recipients
+from mtaq.protocols.smtp.data import normalize_line_endings
 
 __all__ = ["PublishedMessage", "make_message", "run_script"]
 

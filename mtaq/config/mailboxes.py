@@ -1,7 +1,7 @@
 """Parsers for email addresses, tags and cipher strings.
 
 An address must be an unquoted local part (Dot-string), ``@`` and a domain name; the full RFC 5321 syntax is in
-``mtaq.smtp.grammar``. Invalid input raises ``ValueError``.
+``mtaq.protocols.smtp.grammar``. Invalid input raises ``ValueError``.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Archive:
 
 
 def parse_address(text: str) -> Address:
-    """Parse ``local-part@domain``, with optional angle brackets, normalized as by ``mtaq.smtp.grammar``."""
+    """Parse ``local-part@domain``, with optional angle brackets, normalized as by ``mtaq.protocols.smtp.grammar``."""
     unbracketed_text = text[1:-1] if text.startswith("<") and text.endswith(">") else text
     match = _MAILBOX.fullmatch(unbracketed_text)
     if match is None or len(match[1]) > 64 or len(match[2]) > 253:

@@ -22,7 +22,7 @@ from mtaq.console.proxy import ProxyMiddleware
 from mtaq.deliver.contents import ContentLoader
 from mtaq.model.times import utc_now
 from mtaq.storage import catalogue
-from mtaq.store.content import open_message_store
+from mtaq.storage.content.store import open_message_store
 from mtaq.telemetry.events import EventLog
 from mtaq.version import __version__
 

@@ -11,8 +11,6 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from mtaq.cluster.database import DatabaseUnavailable
-from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.health.alerts import HealthMonitor
@@ -82,21 +80,23 @@ from mtaq.console.stats.sites import build_site_details, list_replies, list_site
 from mtaq.console.stats.traffic import TrafficStats
 from mtaq.console.submit import submit
 from mtaq.deliver.contents import ContentLoader
-from mtaq.localdb.limit_usage import LimitUsage
 from mtaq.model.errors import BrokerError
 from mtaq.model.times import utc_now
-from mtaq.net.frames import FrameServer
-from mtaq.state.database import StateUnavailable, Versions
-from mtaq.state.rule import Rule, get_rule_arguments
-from mtaq.state.rule_set import build_live_rules
-from mtaq.state.rules import RULE_TYPES
-from mtaq.state.rules.dkim import DkimKey
-from mtaq.state.rules.route import default_route
-from mtaq.state.rules.token import ApiToken, hash_token, new_token
+from mtaq.rules.database import StateUnavailable, Versions
+from mtaq.rules.rule import Rule, get_rule_arguments
+from mtaq.rules.rule_set import build_live_rules
+from mtaq.rules.types import RULE_TYPES
+from mtaq.rules.types.dkim import DkimKey
+from mtaq.rules.types.route import default_route
+from mtaq.rules.types.token import ApiToken, hash_token, new_token
+from mtaq.runtime.ipc.frames import FrameServer
+from mtaq.runtime.tasks import BackgroundTasks
 from mtaq.storage import catalogue
+from mtaq.storage.limit_shares.usage import LimitUsage
+from mtaq.storage.postgresql.database import DatabaseUnavailable
+from mtaq.storage.stores import open_stores
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import ComputedGauge
-from mtaq.telemetry.tasks import BackgroundTasks
 
 MIN_RELOAD_INTERVAL_S = 0.05
 REFRESH_INTERVAL_S = 2.0

@@ -17,8 +17,8 @@ from typing import Any
 from mtaq.console.auth.domain_filter import filter_event
 from mtaq.console.schemas import TailBatch
 from mtaq.model.times import utc_now
+from mtaq.storage.history.files import HistoryFollower
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.history_files import HistoryFollower
 from mtaq.telemetry.query import Query, parse_query
 
 #: Events per second. Above this rate they are sampled, and the total is reported.

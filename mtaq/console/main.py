@@ -26,12 +26,12 @@ from mtaq.config.console import ConsoleOptions
 from mtaq.console.app import create_app
 from mtaq.console.console import Console
 from mtaq.console.proxy import apply_forwarded_headers
-from mtaq.localdb.temp_files import has_temp_directory
 from mtaq.model.errors import ConfigError
 from mtaq.net.certificates import ServerTls, TlsOptions
 from mtaq.net.listeners import Listener
+from mtaq.runtime.tasks import BackgroundTasks
+from mtaq.storage.sqlite.temp_files import has_temp_directory
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.tasks import BackgroundTasks
 
 #: How long in-flight requests may take to finish at shutdown.
 SHUTDOWN_GRACE_S = 2

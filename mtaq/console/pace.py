@@ -10,8 +10,8 @@ from typing import Any
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from mtaq.runtime.tasks import BackgroundTasks
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.tasks import BackgroundTasks
 
 IDLE_AFTER_S = 10.0
 IDLE_PAUSE_S = 30.0

@@ -19,8 +19,8 @@ from mtaq.console.live import TooManyQueries
 from mtaq.console.proxy import get_referring_path
 from mtaq.console.standalone_pages import render_standalone_page
 from mtaq.model.errors import BrokerError, BrokerUnavailable
-from mtaq.state.database import StateUnavailable
-from mtaq.state.store import TooManyRules
+from mtaq.rules.database import StateUnavailable
+from mtaq.rules.store import TooManyRules
 from mtaq.telemetry.query import QueryError
 
 CONTENT_TYPE = "application/problem+json"

@@ -10,8 +10,8 @@ from mtaq.config import Settings, merge_live
 from mtaq.config.table import OPTIONS
 from mtaq.console.schemas import Headline, SettingList, SettingRow
 from mtaq.limits.deadlines import scale_deadline
-from mtaq.net.control_socket import send_control_request
-from mtaq.net.run_directory import find_supervisors
+from mtaq.runtime.ipc.control_socket import send_control_request
+from mtaq.runtime.ipc.run_directory import find_supervisors
 
 QUERY_TIMEOUT_S = 2.0
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from mtaq.cluster.stores import Stores
 from mtaq.config import Settings
 from mtaq.console.health.expiry import ResourceMonitor
 from mtaq.console.mail.history_reader import HistoryReader
@@ -13,9 +12,10 @@ from mtaq.console.queues.monitor import QueueMonitor
 from mtaq.console.schemas import Headline
 from mtaq.console.stats.limits import SharedCounters, reopen_if_replaced
 from mtaq.console.stats.traffic import SILENT_AFTER_S, ProcessStatus, TrafficStats
-from mtaq.localdb.quotas import QuotaStore
-from mtaq.state.rule import Rule
-from mtaq.state.rules.sender import has_quotas
+from mtaq.rules.rule import Rule
+from mtaq.rules.types.sender import has_quotas
+from mtaq.storage.quotas.local import QuotaStore
+from mtaq.storage.stores import Stores
 
 
 @dataclass

@@ -21,7 +21,7 @@ from mtaq.console.snapshot import ConsoleState
 from mtaq.model.address import Address
 from mtaq.model.coercion import coerce_address
 from mtaq.model.errors import BadMessage
-from mtaq.smtp.grammar import parse_mailbox
+from mtaq.protocols.smtp.grammar import parse_mailbox
 
 MAX_RECIPIENTS = 1000
 

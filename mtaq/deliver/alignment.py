@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Literal
 
-from mtaq.dns.cache import TtlCache, estimate_size
 from mtaq.limits.deadlines import scale_deadline
-from mtaq.mailauth.dmarc_walk import DmarcLookupError, DmarcTree
-from mtaq.mailauth.from_field import find_author_addresses, find_author_domains, to_a_label_domain
-from mtaq.mailauth.lookup import DnsQueryLimitExceeded, DnsSteps, run_dns_steps
 from mtaq.model.dns import DnsLookup
+from mtaq.protocols.dns.cache import TtlCache, estimate_size
+from mtaq.protocols.mailauth.dmarc_walk import DmarcLookupError, DmarcTree
+from mtaq.protocols.mailauth.from_field import find_author_addresses, find_author_domains, to_a_label_domain
+from mtaq.protocols.mailauth.lookup import DnsQueryLimitExceeded, DnsSteps, run_dns_steps
 
 #: How long a message waits for DMARC records; enough to resend a lost datagram.
 LOOKUP_TIMEOUT_S = 5.0

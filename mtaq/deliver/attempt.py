@@ -18,7 +18,6 @@ from mtaq.config import DeliverOptions
 from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure, result_from_store_error
 from mtaq.deliver.cancellation import check_cancelled
-from mtaq.deliver.delays.parking import Postponed
 from mtaq.deliver.intake import build_transaction, parse_envelope
 from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.preparation import DeliveryAttempt
@@ -34,15 +33,16 @@ from mtaq.deliver.stored_body import BodyLoader, StoredPreparation
 from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.feedback.tokens import mask_return_paths
-from mtaq.mime.fold import shorten_long_lines
 from mtaq.model.errors import BadMessage, ClaimConflict, OutOfFiles, ShuttingDown, StoreError
 from mtaq.model.message import OutboxMessage
+from mtaq.model.parking import Postponed
 from mtaq.model.records import replace
-from mtaq.smtp.client_commands import OnContent, Transaction
-from mtaq.smtp.data import has_long_line
-from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule
-from mtaq.state.rules.tls import TlsLevel, TlsRuleSecurity, tls_level
-from mtaq.state.scopes import DeliveryPath
+from mtaq.protocols.mime.fold import shorten_long_lines
+from mtaq.protocols.smtp.client_commands import OnContent, Transaction
+from mtaq.protocols.smtp.data import has_long_line
+from mtaq.rules.scopes import DeliveryPath
+from mtaq.rules.types.route import DEFAULT_ROUTE, RouteRule
+from mtaq.rules.types.tls import TlsLevel, TlsRuleSecurity, tls_level
 from mtaq.telemetry.event_types import DELIVERY_FOLDED, DELIVERY_WAITING
 from mtaq.telemetry.events import EventLog
 

@@ -4,7 +4,7 @@
 rebuilt after a crash has the same IDs and is recognized as a duplicate.
 
 Each event produces at most one DSN, and none for the null sender or NOTIFY=NEVER. Success DSNs are left to the remote
-server if it advertises DSN. ``mtaq.reports`` composes the content.
+server if it advertises DSN. ``mtaq.protocols.reports`` composes the content.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ import orjson
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.cancellation import CANCELLED_DESCRIPTION
-from mtaq.deliver.claimed import ClaimedMessage
 from mtaq.deliver.classify import LAST_ERROR_SEPARATOR
 from mtaq.deliver.delays.schedule import Schedule
 from mtaq.deliver.names import DeliveryNames
 from mtaq.feedback.tokens import mask_token
-from mtaq.mime.headers import body_start
 from mtaq.model.codec import encode_content
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import AttemptOutcome, Delivered, DsnFields, Failed, ResultItem
 from mtaq.model.times import format_time, parse_time
-from mtaq.reports.dsn_compose import MAX_RETURN_BYTES, compose_dsn, needs_smtputf8
-from mtaq.reports.dsn_input import DsnAction, DsnType, OriginalMessage, RecipientStatus
-from mtaq.smtp.grammar import parse_mailbox
+from mtaq.protocols.mime.headers import body_start
+from mtaq.protocols.reports.dsn_compose import MAX_RETURN_BYTES, compose_dsn, needs_smtputf8
+from mtaq.protocols.reports.dsn_input import DsnAction, DsnType, OriginalMessage, RecipientStatus
+from mtaq.protocols.smtp.grammar import parse_mailbox
+from mtaq.storage.journal.claimed import ClaimedMessage
 from mtaq.telemetry.event_types import CANCELLED
 
 _ACTIONS: Mapping[DsnType, DsnAction] = {"failure": "failed", "delay": "delayed", "success": "relayed"}

@@ -8,19 +8,19 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
+from mtaq.broker.requeue import parse_properties
 from mtaq.deliver.attempt_result import AttemptResult
-from mtaq.deliver.claimed import ClaimedMessage
-from mtaq.deliver.delays.requeue import parse_properties
 from mtaq.model.amqp_headers import ARRIVED_HEADER, CANCELLED_HEADER, SEEN_HEADER, HeaderDict
 from mtaq.model.copies import CopyIdentity, identify
 from mtaq.model.identity import parse_id_time
 from mtaq.model.queue_message import DSN_TYPE, QueueDelivery, ScannedMessage
 from mtaq.model.times import to_unix_ms
-from mtaq.state.cancellations import ANY_RECIPIENT, CANCELLATIONS, Cancellation, CancellationTable, Receipt, Target
-from mtaq.state.rule_set import LiveRules
+from mtaq.rules.cancellations import ANY_RECIPIENT, CANCELLATIONS, Cancellation, CancellationTable, Receipt, Target
+from mtaq.rules.rule_set import LiveRules
+from mtaq.storage.history.fields import describe_content, describe_envelope, may_edit_subject
+from mtaq.storage.journal.claimed import ClaimedMessage
 from mtaq.telemetry.event_types import CANCELLED
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history_fields import describe_content, describe_envelope, may_edit_subject
 from mtaq.telemetry.message_trace import get_transaction_id
 from mtaq.telemetry.query import Query
 

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from mtaq.config.providers import load_smarthost_providers
 from mtaq.deliver.attempt_result import AttemptResult
-from mtaq.reports.categories import (
+from mtaq.protocols.reports.categories import (
     ACCOUNT_BLOCKED,
     ADDRESS,
     MAX_MATCH_CHARS,

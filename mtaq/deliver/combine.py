@@ -15,8 +15,8 @@ from typing import Final
 
 from mtaq.model.message import OutboxMessage
 from mtaq.model.records import replace
-from mtaq.smtp.client_commands import PeerExtensions, Transaction
-from mtaq.smtp.dsn import RecipientDsn
+from mtaq.protocols.smtp.client_commands import PeerExtensions, Transaction
+from mtaq.protocols.smtp.dsn import RecipientDsn
 
 #: Bytes at each end of the content that go into a fingerprint. Hashing all of it would slow down every message.
 _FINGERPRINT_BYTES: Final = 512

@@ -27,8 +27,8 @@ from mtaq.model.errors import RemoteProtocolError, StoreError
 from mtaq.model.message import StoredBody
 from mtaq.model.outcome import ResultCode, State
 from mtaq.net.connect import TcpStream
-from mtaq.smtp.client_commands import OnContent, PeerExtensions, Transaction, find_incompatibility
-from mtaq.smtp.client_session import ClientSession, HostReply
+from mtaq.protocols.smtp.client_commands import OnContent, PeerExtensions, Transaction, find_incompatibility
+from mtaq.protocols.smtp.client_session import ClientSession, HostReply
 from mtaq.telemetry.transcript import MAX_CHUNK_BYTES, MAX_CHUNKS, NOTE, RECEIVED, SENT, Chunk, ReusedConnection
 
 #: QUIT is a courtesy (RFC 5321 §4.1.1.10), so the wait for its reply is short.

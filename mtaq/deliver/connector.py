@@ -37,10 +37,10 @@ from mtaq.model.errors import OutOfFiles, SourceUnusable, is_out_of_files
 from mtaq.model.ip import is_ip
 from mtaq.net.connect import TcpStream, connect, connect_to_socket
 from mtaq.net.socks import ProxyUnavailable, connect_through_proxy
-from mtaq.smtp.client_commands import NO_REQUIRETLS
-from mtaq.smtp.client_session import ClientSession
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.source import find_proxy
+from mtaq.protocols.smtp.client_commands import NO_REQUIRETLS
+from mtaq.protocols.smtp.client_session import ClientSession
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.types.source import find_proxy
 from mtaq.telemetry.transcript import NOTE, Chunk
 
 #: How often to recheck while waiting for the connection rate limit.

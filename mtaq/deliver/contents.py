@@ -14,13 +14,13 @@ from datetime import datetime
 
 from mtaq.config.storage import StorageOptions
 from mtaq.deliver.attempt_result import AttemptResult, result_from_store_error
-from mtaq.deliver.delays.parking import Postponed
-from mtaq.mime.headers import body_start
 from mtaq.model.errors import BadMessage, ContentLost, StoreError, StoreUnavailable
 from mtaq.model.message import OutboxMessage, StoredBody
+from mtaq.model.parking import Postponed
 from mtaq.model.records import replace
 from mtaq.model.stored_key import StoredKey, get_origin_store_id, parse_key
-from mtaq.store.content import MessageStore
+from mtaq.protocols.mime.headers import body_start
+from mtaq.storage.content.store import MessageStore
 from mtaq.telemetry.event_types import STORE_LOST
 from mtaq.telemetry.events import EventLog
 from mtaq.templating.render import list_attachment_keys, render_message_async

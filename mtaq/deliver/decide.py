@@ -15,13 +15,13 @@ from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.bounces import plan_dsn, select_dsn_type
 from mtaq.deliver.classify import MAX_RETRY_S, build_outcome
 from mtaq.deliver.combine import count_copies
-from mtaq.deliver.delays.parking import Postponed, build_parking_headers
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.preparation import DeliveryAttempt, NotDue
 from mtaq.deliver.routing.reroute import Rerouted
 from mtaq.deliver.scheduler.backoff import early_retry_s
 from mtaq.model.amqp_headers import GRACE_HEADER
 from mtaq.model.outcome import Delivered, Outcome, Parked
+from mtaq.model.parking import Postponed, build_parking_headers
 
 
 def decide_outcome(

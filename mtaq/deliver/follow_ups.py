@@ -16,11 +16,6 @@ import orjson
 
 from mtaq.deliver.bounces import DsnMessage
 from mtaq.deliver.cancellation import build_arrival_headers
-from mtaq.deliver.claimed import ClaimedMessage
-from mtaq.deliver.delays.parking import site_headers
-from mtaq.deliver.journal_codec import derive_amqp_id, derive_dsn_amqp_id
-from mtaq.mime.extract import extracted
-from mtaq.mime.headers import body_start
 from mtaq.model.amqp_headers import (
     DEAD_LETTER,
     DEAD_REASON_HEADER,
@@ -38,9 +33,14 @@ from mtaq.model.copies import DEAD_STEP, CopyIdentity, compute_checksum, format_
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import build_outbox_properties, encode_result
 from mtaq.model.outcome import AttemptOutcome, Deferred, Parked
+from mtaq.model.parking import site_headers
 from mtaq.model.queue_message import DSN_TYPE, OUTBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage
 from mtaq.model.stored_key import parse_key
 from mtaq.model.times import format_time
+from mtaq.protocols.mime.extract import extracted
+from mtaq.protocols.mime.headers import body_start
+from mtaq.storage.journal.claimed import ClaimedMessage
+from mtaq.storage.journal.codec import derive_amqp_id, derive_dsn_amqp_id
 
 #: Reasons are truncated to fit in an AMQP header.
 MAX_REASON_CHARS: Final = 500

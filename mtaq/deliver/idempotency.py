@@ -17,15 +17,15 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
-from mtaq.cluster.database import DatabaseUnavailable
 from mtaq.deliver.attempt_result import AttemptResult
-from mtaq.deliver.delays.parking import Postponed
-from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.model.amqp_headers import EXACT_OWNER_HEADER, OWNER_HEADER, REDELIVERED_HEADER, HeaderDict, Headers
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.legacy_ids import legacy_journal_key
 from mtaq.model.message import OutboxMessage
+from mtaq.model.parking import Postponed
 from mtaq.model.queue_message import QueueDelivery
+from mtaq.storage.idempotency.local import IdempotencyKeys
+from mtaq.storage.postgresql.database import DatabaseUnavailable
 
 T = TypeVar("T")
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.combine import count_copies, is_combinable, list_option_names
-from mtaq.mime.edit import edit_headers
 from mtaq.model.address import Address
 from mtaq.model.message import OutboxMessage, StoredBody
-from mtaq.smtp.client_commands import OnContent, Transaction
-from mtaq.smtp.data import normalize_line_endings
-from mtaq.smtp.dsn import RecipientDsn
-from mtaq.smtp.grammar import parse_mailbox
-from mtaq.store.line_endings import normalize_body_line_endings
+from mtaq.protocols.mime.edit import edit_headers
+from mtaq.protocols.smtp.client_commands import OnContent, Transaction
+from mtaq.protocols.smtp.data import normalize_line_endings
+from mtaq.protocols.smtp.dsn import RecipientDsn
+from mtaq.protocols.smtp.grammar import parse_mailbox
+from mtaq.storage.content.line_endings import normalize_body_line_endings
 
 
 def parse_envelope(message: OutboxMessage, options: DeliverOptions) -> tuple[Address | None, Address]:

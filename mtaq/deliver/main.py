@@ -15,7 +15,6 @@ from typing import Any
 from mtaq.broker.health import BrokerHealth, connect_with_retry
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import create_broker, declare_named_queue
-from mtaq.cluster.stores import open_stores
 from mtaq.config import DeliverOptions, Settings
 from mtaq.config.process import GRACE_S
 from mtaq.deliver.attempt import AttemptRunner
@@ -24,7 +23,6 @@ from mtaq.deliver.contents import ContentLoader
 from mtaq.deliver.delays.auto_requeue import AutoRequeuer
 from mtaq.deliver.delays.release import ReleasePolicy
 from mtaq.deliver.idempotency import DuplicateFilter
-from mtaq.deliver.journal import DeliveryJournal
 from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.outcome_feedback import apply_feedback
@@ -45,27 +43,29 @@ from mtaq.deliver.service import DeliveryService
 from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.sources import SourceRotation
 from mtaq.deliver.store_sweep import sweep_store
-from mtaq.deliver.stores import open_delivery_stores
 from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.deliver.tls.setup import TlsManager
-from mtaq.dns.resolver import Resolver, create_resolver
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.feedback.service import PRUNE_INTERVAL_S, FeedbackService
-from mtaq.localdb.idempotency import IdempotencyKeys
+from mtaq.limits.slots import ConnectionSlots, open_slots
 from mtaq.model.dns import DnsLookup
 from mtaq.model.queue_message import BrokerState
 from mtaq.model.times import utc_now
 from mtaq.net.addresses import is_local_ip, is_private, list_host_ips, local_networks
-from mtaq.net.slots import ConnectionSlots, open_slots
-from mtaq.state.hostnames import Hostnames
-from mtaq.state.refresh_tokens import RefreshTokenStore
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.state import create_state
-from mtaq.store.content import open_message_store
+from mtaq.protocols.dns.resolver import Resolver, create_resolver
+from mtaq.rules.hostnames import Hostnames
+from mtaq.rules.refresh_tokens import RefreshTokenStore
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.state import create_state
+from mtaq.runtime.tasks import BackgroundTasks
+from mtaq.storage.content.store import open_message_store
+from mtaq.storage.delivery_stores import open_delivery_stores
+from mtaq.storage.idempotency.local import IdempotencyKeys
+from mtaq.storage.journal.local import DeliveryJournal
+from mtaq.storage.stores import open_stores
 from mtaq.telemetry.event_types import DELIVERY_WAITING
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.tasks import BackgroundTasks
 
 #: Timeout for ARC key lookups when the chain was not validated on receipt.
 ARC_LOOKUP_TIMEOUT_S = 20.0

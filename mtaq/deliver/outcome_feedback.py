@@ -8,7 +8,7 @@ from mtaq.deliver.routing.router import Router
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.feedback.records import Feedback
 from mtaq.model.outcome import AttemptOutcome
-from mtaq.state.rules.route import LMTP_SITE_PREFIX
+from mtaq.rules.types.route import LMTP_SITE_PREFIX
 
 
 def apply_feedback(

@@ -12,19 +12,19 @@ from typing import Final
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.cancellation import check_cancelled
-from mtaq.deliver.claimed import ClaimedMessage, read_delivery, validate_result_queues
 from mtaq.deliver.contents import ContentLoader, needs_store
-from mtaq.deliver.delays.parking import ParkingState, Postponed, parse_parking_headers
 from mtaq.deliver.delays.schedule import schedule_message
 from mtaq.deliver.idempotency import DuplicateFilter, owner_headers
-from mtaq.deliver.journal import Claim, DeliveryJournal
 from mtaq.deliver.live_options import LiveOptions
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.model.amqp_headers import PARKED_UNTIL_HEADER, REQUEUE_HEADER
 from mtaq.model.errors import BadMessage, StoreError
 from mtaq.model.outbox import apply_outbox_changes
+from mtaq.model.parking import ParkingState, Postponed, parse_parking_headers
 from mtaq.model.queue_message import QueueDelivery
-from mtaq.state.rule_set import LiveRules
+from mtaq.rules.rule_set import LiveRules
+from mtaq.storage.journal.claimed import ClaimedMessage, read_delivery, validate_result_queues
+from mtaq.storage.journal.local import Claim, DeliveryJournal
 from mtaq.telemetry.event_types import CANCELLED, DELIVERY_UNCHANGED
 from mtaq.telemetry.events import EventLog
 from mtaq.templating.render import render_message_async

@@ -10,20 +10,21 @@ from typing import Any, Final, Literal
 
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.category import failure_scope
-from mtaq.deliver.claimed import ClaimedMessage
-from mtaq.deliver.delays.parking import PARKING_REASONS, Postponed
-from mtaq.deliver.journal import DuplicateRisk
-from mtaq.deliver.journal_codec import get_copy_id, get_outcome_name
 from mtaq.deliver.preparation import NotDue
 from mtaq.deliver.routing.router import Target
 from mtaq.deliver.scheduler.backoff import Overload
 from mtaq.deliver.scheduler.ready import ReadyQueue
-from mtaq.mime.headers import unfold
-from mtaq.mime.words import decode_header_bytes, decode_words
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import AttemptOutcome, Deferred, Delivered, DsnFields, Parked
+from mtaq.model.parking import PARKING_REASONS, Postponed
 from mtaq.model.times import utc_now
+from mtaq.protocols.mime.headers import unfold
+from mtaq.protocols.mime.words import decode_header_bytes, decode_words
+from mtaq.storage.history.writer import EventDetail
+from mtaq.storage.journal.claimed import ClaimedMessage
+from mtaq.storage.journal.codec import get_copy_id, get_outcome_name
+from mtaq.storage.journal.local import DuplicateRisk
 from mtaq.telemetry.batched_counter import BatchedCounter
 from mtaq.telemetry.event_types import (
     DELIVERY_BACKOFF,
@@ -42,7 +43,6 @@ from mtaq.telemetry.event_types import (
     Fields,
 )
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.history import EventDetail
 from mtaq.telemetry.metrics import counter
 from mtaq.telemetry.shape import header_prefix
 from mtaq.telemetry.transcript import Chunk

@@ -23,7 +23,6 @@ import orjson
 
 from mtaq.broker.port import Broker
 from mtaq.deliver.bounces import build_dsn, is_undeliverable_bounce, max_returned_bytes
-from mtaq.deliver.claimed import ClaimedMessage, ensure_id
 from mtaq.deliver.contents import ContentLoader
 from mtaq.deliver.follow_ups import (
     add_reason,
@@ -43,6 +42,7 @@ from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import apply_outbox_changes
 from mtaq.model.outcome import AttemptOutcome, Deferred, Delivered, DsnFields, Failed, Outcome, Parked
 from mtaq.model.queue_message import DSN_TYPE, QueueDelivery, QueueMessage
+from mtaq.storage.journal.claimed import ClaimedMessage, ensure_id
 from mtaq.telemetry.event_types import DELIVERY_HELD, OUTBOX_DEAD
 from mtaq.telemetry.events import EventLog
 

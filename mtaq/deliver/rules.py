@@ -1,6 +1,6 @@
 """Apply runtime rules to a message: rewrites, suppressions, forced errors, pauses, and response and flood patterns.
 
-Rule matching lives in ``mtaq.state``. A rewrite that produces an invalid message defers it, because an operator's
+Rule matching lives in ``mtaq.rules``. A rewrite that produces an invalid message defers it, because an operator's
 mistake must not bounce mail.
 """
 
@@ -13,20 +13,20 @@ from datetime import datetime, timedelta
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
-from mtaq.deliver.delays.parking import Postponed
 from mtaq.deliver.intake import parse_envelope
 from mtaq.model.address import Address
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import apply_outbox_changes
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.flood import find_flood_pattern, react_to_flood
-from mtaq.state.rules.force_error import find_forced_error
-from mtaq.state.rules.pause import Pause, find_pause
-from mtaq.state.rules.response import find_response_pattern
-from mtaq.state.rules.rewrite import rewrite
-from mtaq.state.scopes import DeliveryPath
-from mtaq.state.suppressions import LIST_TAG_PREFIX, describe_for_sender, find_suppression
+from mtaq.model.parking import Postponed
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.scopes import DeliveryPath
+from mtaq.rules.suppressions import LIST_TAG_PREFIX, describe_for_sender, find_suppression
+from mtaq.rules.types.flood import find_flood_pattern, react_to_flood
+from mtaq.rules.types.force_error import find_forced_error
+from mtaq.rules.types.pause import Pause, find_pause
+from mtaq.rules.types.response import find_response_pattern
+from mtaq.rules.types.rewrite import rewrite
 from mtaq.telemetry.event_types import DELIVERY_FLOOD
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter

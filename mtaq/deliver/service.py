@@ -16,12 +16,8 @@ from mtaq.broker.port import Broker, Consumer
 from mtaq.deliver.attempt import AttemptRunner
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.cancellation import confirm_cancellation
-from mtaq.deliver.claimed import ClaimedMessage
 from mtaq.deliver.contents import ContentLoader
 from mtaq.deliver.decide import decide_outcome
-from mtaq.deliver.delays.parking import Postponed
-from mtaq.deliver.journal import Claim, DeliveryJournal, EarlierAttempt
-from mtaq.deliver.journal_codec import decode_outcome, encode_entry, restore_identity
 from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.preparation import DeliveryAttempt, MessagePreparer, NotDue
@@ -31,8 +27,12 @@ from mtaq.deliver.routing.hosts import ClusterHosts
 from mtaq.deliver.scheduler.dispatch import Dispatcher
 from mtaq.model.errors import BadMessage, ClaimConflict, ShuttingDown
 from mtaq.model.outcome import AttemptOutcome, Deferred, Outcome, Parked
+from mtaq.model.parking import Postponed
 from mtaq.model.queue_message import QueueDelivery
-from mtaq.state.rule_set import LiveRules
+from mtaq.rules.rule_set import LiveRules
+from mtaq.storage.journal.claimed import ClaimedMessage
+from mtaq.storage.journal.codec import decode_outcome, encode_entry, restore_identity
+from mtaq.storage.journal.local import Claim, DeliveryJournal, EarlierAttempt
 from mtaq.telemetry.event_types import CANCELLED
 from mtaq.telemetry.events import EventLog
 

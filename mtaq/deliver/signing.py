@@ -24,28 +24,34 @@ from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.signing_keys import SigningKeyCache
-from mtaq.mailauth.arc import check_arc
-from mtaq.mailauth.arc_chain import find_chain, find_highest_instance, has_arc_headers
-from mtaq.mailauth.arc_seal import ChainVerdict, NotSealed, build_arc_set
-from mtaq.mailauth.arc_seal_results import format_results_from_checks, merge_results_headers
-from mtaq.mailauth.dkim_canonical import parse_canonicalization
-from mtaq.mailauth.dkim_message import SignedMessage, is_large
-from mtaq.mailauth.dkim_sign import OVERSIGNED_HEADERS, CannotSign, Signer, build_signatures, normalize_signing_name
-from mtaq.mailauth.dkim_sign_key import UnusableKey
-from mtaq.mailauth.from_field import find_author_domains
-from mtaq.mailauth.lookup import run_dns_steps
-from mtaq.mime.downconvert import ConversionError, downconvert, normalize_header_line_endings
-from mtaq.mime.headers import header_end
 from mtaq.model.address import Address
 from mtaq.model.dkim_property import DkimRequest
 from mtaq.model.dns import DnsLookup
 from mtaq.model.message import OutboxMessage, StoredBody
 from mtaq.model.records import replace
-from mtaq.smtp.client_commands import PeerExtensions, Transaction
-from mtaq.smtp.data import normalize_line_endings
-from mtaq.smtp.grammar import parse_domain
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.dkim import DkimKey, dkim_keys
+from mtaq.protocols.mailauth.arc import check_arc
+from mtaq.protocols.mailauth.arc_chain import find_chain, find_highest_instance, has_arc_headers
+from mtaq.protocols.mailauth.arc_seal import ChainVerdict, NotSealed, build_arc_set
+from mtaq.protocols.mailauth.arc_seal_results import format_results_from_checks, merge_results_headers
+from mtaq.protocols.mailauth.dkim_canonical import parse_canonicalization
+from mtaq.protocols.mailauth.dkim_message import SignedMessage, is_large
+from mtaq.protocols.mailauth.dkim_sign import (
+    OVERSIGNED_HEADERS,
+    CannotSign,
+    Signer,
+    build_signatures,
+    normalize_signing_name,
+)
+from mtaq.protocols.mailauth.dkim_sign_key import UnusableKey
+from mtaq.protocols.mailauth.from_field import find_author_domains
+from mtaq.protocols.mailauth.lookup import run_dns_steps
+from mtaq.protocols.mime.downconvert import ConversionError, downconvert, normalize_header_line_endings
+from mtaq.protocols.mime.headers import header_end
+from mtaq.protocols.smtp.client_commands import PeerExtensions, Transaction
+from mtaq.protocols.smtp.data import normalize_line_endings
+from mtaq.protocols.smtp.grammar import parse_domain
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.types.dkim import DkimKey, dkim_keys
 from mtaq.telemetry.event_types import DELIVERY_UNSIGNED
 from mtaq.telemetry.events import EventLog
 

@@ -11,7 +11,7 @@ import hashlib
 from collections import OrderedDict
 
 from mtaq.limits.lru import lru_put
-from mtaq.mailauth.dkim_sign_key import SigningKey, UnusableKey, load_key
+from mtaq.protocols.mailauth.dkim_sign_key import SigningKey, UnusableKey, load_key
 
 MAX_CACHED_KEYS = 512
 MAX_CONCURRENT_PARSES = 2

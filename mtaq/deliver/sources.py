@@ -19,7 +19,6 @@ from mtaq.deliver.cancellation import check_cancelled
 from mtaq.deliver.category import is_ip_blocked, last_greylisted_ip
 from mtaq.deliver.classify import is_last_attempt
 from mtaq.deliver.connector import is_proxy_failure, is_source_unusable
-from mtaq.deliver.delays.parking import ParkingState, Postponed
 from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.preparation import DeliveryAttempt
 from mtaq.deliver.routing.accounts import SmarthostAccounts
@@ -34,14 +33,15 @@ from mtaq.deliver.scheduler.dispatch import Dispatcher
 from mtaq.deliver.scheduler.ready import JobResult, RulesChanged
 from mtaq.deliver.tls.policy import TlsPolicies, TlsRequirement
 from mtaq.model.message import OutboxMessage
+from mtaq.model.parking import ParkingState, Postponed
 from mtaq.model.queue_message import URGENT_PRIORITY
 from mtaq.model.records import replace
 from mtaq.net.socks import SocksProxy
-from mtaq.smtp.client_commands import Transaction
-from mtaq.state.rules.pool import find_pool
-from mtaq.state.rules.source import find_proxy
-from mtaq.state.rules.warm_up import daily_cap
-from mtaq.state.scopes import DeliveryPath
+from mtaq.protocols.smtp.client_commands import Transaction
+from mtaq.rules.scopes import DeliveryPath
+from mtaq.rules.types.pool import find_pool
+from mtaq.rules.types.source import find_proxy
+from mtaq.rules.types.warm_up import daily_cap
 from mtaq.telemetry.event_types import DELIVERY_FALLBACK, DELIVERY_PROXY_FAILED, DELIVERY_UNWELCOME
 from mtaq.telemetry.events import EventLog
 

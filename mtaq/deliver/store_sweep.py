@@ -1,4 +1,7 @@
-"""Garbage collection for the message store; see ``mtaq.store.lifetime`` for retention. Concurrent sweeps are safe."""
+"""Garbage collection for the message store.
+
+See ``mtaq.storage.content.lifetime`` for retention. Concurrent sweeps are safe.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +15,14 @@ from datetime import datetime, timedelta
 
 from mtaq.broker.embedded.broker import EmbeddedBroker
 from mtaq.broker.port import Broker
+from mtaq.broker.requeue import REPUBLISH_HEADERS, QueuedMail
 from mtaq.broker.setup import is_embedded, required_queues, select_custom_queues
 from mtaq.config import Settings
-from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS, QueuedMail
 from mtaq.model.errors import BrokerError, StoreError
 from mtaq.model.queue_message import RESULT_TYPE, QueueDepth, ScannedMessage
 from mtaq.model.times import parse_time, utc_now
-from mtaq.store.content import MessageStore
-from mtaq.store.lifetime import Retention, find_referenced_names, group_entries, make_marker_name
+from mtaq.storage.content.lifetime import Retention, find_referenced_names, group_entries, make_marker_name
+from mtaq.storage.content.store import MessageStore
 from mtaq.telemetry.event_types import STORE_LOST, STORE_SWEEP_SKIPPED, STORE_SWEPT
 from mtaq.telemetry.events import EventLog
 

@@ -16,8 +16,8 @@ from mtaq.model.errors import MtaqError
 from mtaq.model.message import StoredBody
 from mtaq.model.records import replace
 from mtaq.model.stored_key import StoredKey
-from mtaq.smtp.client_commands import PeerExtensions, Transaction
-from mtaq.smtp.data import has_long_line
+from mtaq.protocols.smtp.client_commands import PeerExtensions, Transaction
+from mtaq.protocols.smtp.data import has_long_line
 
 #: Loading a body of this size takes about as much memory as streaming it.
 SMALL_BODY_BYTES = 2_500_000

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from mtaq.client.sync import Message, address_from_environment, connect
-from mtaq.mime.extract import extracted
 from mtaq.model.text_file import decode
+from mtaq.protocols.mime.extract import extracted
 
 #: Signs of automated mail: the start of a header, or an envelope sender in angle brackets.
 AUTOMATED = re.compile(

@@ -10,7 +10,7 @@ import sqlite3
 import sys
 
 from mtaq.client.sync import Message, address_from_environment, connect
-from mtaq.mime.extract import extracted
+from mtaq.protocols.mime.extract import extracted
 
 TABLES = """CREATE TABLE IF NOT EXISTS mtaq_seen (id PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS mtaq_mail (id, received, envelope, recipient, subject, text, content, done DEFAULT 0);

@@ -26,10 +26,10 @@ import orjson
 from mtaq.client import BadMessage, address_from_environment, connect
 from mtaq.examples.people import Person, read_rows
 from mtaq.model.outbox import decode_outbox
-from mtaq.model.table_columns import TableError
 from mtaq.model.text_file import decode
 from mtaq.model.times import utc_now
-from mtaq.smtp.grammar import parse_mailbox
+from mtaq.protocols.smtp.grammar import parse_mailbox
+from mtaq.protocols.tables.columns import TableError
 from mtaq.templating.mailboxes import fold_addresses
 from mtaq.templating.render import check_bcc, check_template
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mtaq.model.table import Table
-from mtaq.model.table_columns import Column, TableError
 from mtaq.model.text_file import encoding_of
+from mtaq.protocols.tables.columns import Column, TableError
+from mtaq.protocols.tables.reader import Table
 
 EMAIL = Column(
     "email", ("emails", "mail", "email address", "mail address", "email adresse", "mail adresse", "courriel", "correo")

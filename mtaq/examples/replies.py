@@ -21,9 +21,9 @@ from typing import NamedTuple
 
 from mtaq.client.sync import ConfigError, Message, address_from_environment, connect
 from mtaq.hooks import Decision, Recipient, accept, reject
-from mtaq.mime.body import Attachment
-from mtaq.mime.extract import extracted
-from mtaq.mime.headers import iter_fields
+from mtaq.protocols.mime.body import Attachment
+from mtaq.protocols.mime.extract import extracted
+from mtaq.protocols.mime.headers import iter_fields
 
 #: Lowercase, because some mail systems change the case of addresses; short, to fit a local part of 64 characters.
 TICKET = r"[a-z0-9_-]{1,36}"

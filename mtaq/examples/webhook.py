@@ -11,8 +11,8 @@ from urllib.error import HTTPError
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
 from mtaq.client import ConfigError, Message
-from mtaq.mime.extract import extracted
 from mtaq.model.secret_file import decode_secret
+from mtaq.protocols.mime.extract import extracted
 
 
 class _NoRedirects(HTTPRedirectHandler):

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from mtaq.feedback.records import Feedback, extract_domain, find_addresses
-from mtaq.reports import Report
-from mtaq.reports.categories import MAX_MATCH_CHARS, RECIPIENT_CATEGORIES, categorize_reply
+from mtaq.protocols.reports import Report
+from mtaq.protocols.reports.categories import MAX_MATCH_CHARS, RECIPIENT_CATEGORIES, categorize_reply
 
 MAX_DESCRIPTION_CHARS = 1000
 

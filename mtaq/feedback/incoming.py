@@ -18,18 +18,18 @@ from mtaq.feedback.classify import classify_report, list_reported_recipients
 from mtaq.feedback.records import SentMail
 from mtaq.feedback.service import FeedbackService
 from mtaq.feedback.tokens import HEADER_NAME, TOKEN_PATTERN, UnsubscribeLink, mask_return_paths, mask_token
-from mtaq.mime.headers import body_start
 from mtaq.model.address import Address
 from mtaq.model.amqp_headers import REDELIVERED_HEADER
 from mtaq.model.codec import encode_content
 from mtaq.model.copies import FOLLOW_UP_STEP, compute_checksum, derive_copy_id, format_amqp_id
 from mtaq.model.queue_message import DSN_TYPE, QueueMessage
-from mtaq.reports import Report
-from mtaq.reports.categories import RECIPIENT_CATEGORIES
-from mtaq.reports.original import RETURNED_TYPES
-from mtaq.reports.parts import walk_parts
-from mtaq.reports.report import NotAReport
-from mtaq.smtp.grammar import to_a_label_domain
+from mtaq.protocols.mime.headers import body_start
+from mtaq.protocols.reports import Report
+from mtaq.protocols.reports.categories import RECIPIENT_CATEGORIES
+from mtaq.protocols.reports.original import RETURNED_TYPES
+from mtaq.protocols.reports.parts import walk_parts
+from mtaq.protocols.reports.report import NotAReport
+from mtaq.protocols.smtp.grammar import to_a_label_domain
 
 #: A longer bounce is passed on without the end of the message that it returns.
 MAX_FORWARDED_BYTES = 256 * 1024

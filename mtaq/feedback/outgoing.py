@@ -19,15 +19,15 @@ from mtaq.feedback.records import (
 )
 from mtaq.feedback.service import FeedbackService
 from mtaq.feedback.tokens import HEADER_NAME, TOKEN_LENGTH, UnsubscribeLink
-from mtaq.mime.edit import edit_headers
-from mtaq.mime.headers import header_end
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
-from mtaq.reports.categories import MAX_MATCH_CHARS
-from mtaq.smtp.client_commands import Transaction
-from mtaq.smtp.grammar import parse_mailbox
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.rewrite import RewriteResult, rewrite
+from mtaq.protocols.mime.edit import edit_headers
+from mtaq.protocols.mime.headers import header_end
+from mtaq.protocols.reports.categories import MAX_MATCH_CHARS
+from mtaq.protocols.smtp.client_commands import Transaction
+from mtaq.protocols.smtp.grammar import parse_mailbox
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.types.rewrite import RewriteResult, rewrite
 from mtaq.telemetry.event_types import FEEDBACK_INVALID_LIST
 from mtaq.templating.render import add_link_variable
 

@@ -13,9 +13,9 @@ from mtaq.client.results import KNOWN_PROPERTIES
 from mtaq.model.amqp_headers import OUTCOME_HEADER
 from mtaq.model.queue_message import RESULT_TYPE, QueueMessage
 from mtaq.model.times import format_time
-from mtaq.reports.categories import ADDRESS
-from mtaq.smtp.grammar import parse_mailbox
-from mtaq.state.values import normalize_address
+from mtaq.protocols.reports.categories import ADDRESS
+from mtaq.protocols.smtp.grammar import parse_mailbox
+from mtaq.rules.values import normalize_address
 
 FeedbackType = Literal["bounce", "complaint", "unsubscribe", "delay", "success", "other"]
 #: The types that are published as results. The others only appear in the trace.

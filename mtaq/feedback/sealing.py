@@ -12,7 +12,7 @@ from mtaq.feedback.records import select_custom_properties
 from mtaq.feedback.tokens import Tokens
 from mtaq.limits.deadlines import scale_deadline
 from mtaq.model.errors import MtaqError
-from mtaq.state.feedback_store import FeedbackStore
+from mtaq.rules.feedback_store import FeedbackStore
 
 #: Larger properties would crowd other mail out of the history.
 MAX_SEALED_BYTES = 2048

@@ -27,12 +27,13 @@ from mtaq.model.address import Address
 from mtaq.model.amqp_headers import DEAD_REASON_HEADER
 from mtaq.model.errors import BrokerError, TopologyMismatch, UnconfirmedPublish
 from mtaq.model.queue_message import QueueMessage
-from mtaq.state.blocking import run_in_thread
-from mtaq.state.database import StateUnavailable
-from mtaq.state.feedback_store import FeedbackStore
-from mtaq.state.patterns import recipient_pattern_kind
-from mtaq.state.state import State
-from mtaq.state.suppressions import Suppression, format_feedback_reason
+from mtaq.rules.blocking import run_in_thread
+from mtaq.rules.database import StateUnavailable
+from mtaq.rules.feedback_store import FeedbackStore
+from mtaq.rules.patterns import recipient_pattern_kind
+from mtaq.rules.state import State
+from mtaq.rules.suppressions import Suppression, format_feedback_reason
+from mtaq.runtime.tasks import BackgroundTasks
 from mtaq.telemetry.event_types import (
     FEEDBACK_BOUNCE,
     FEEDBACK_COMPLAINT,
@@ -44,7 +45,6 @@ from mtaq.telemetry.event_types import (
 )
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter
-from mtaq.telemetry.tasks import BackgroundTasks
 
 T = TypeVar("T")
 

@@ -9,8 +9,8 @@ import re
 from datetime import datetime, timedelta
 
 from mtaq.feedback.records import Feedback, SentMail
-from mtaq.reports.categories import ADDRESS
-from mtaq.state.suppressions import Suppression, format_list_tag
+from mtaq.protocols.reports.categories import ADDRESS
+from mtaq.rules.suppressions import Suppression, format_list_tag
 
 #: Servers make mistakes, and a mailbox may be created later.
 BOUNCE_SUPPRESSION_TTL = timedelta(days=30)

@@ -9,11 +9,11 @@ from mtaq.feedback.records import Feedback, SentMail
 from mtaq.feedback.service import FeedbackService
 from mtaq.feedback.tokens import UnsubscribeLink
 from mtaq.limits.clients import client_key
+from mtaq.limits.counters import CountTable, uptime_s
 from mtaq.model.errors import BrokerError
-from mtaq.net.counters import CountTable, uptime_s
 from mtaq.net.http_server import ServerResponse
-from mtaq.state.database import StateUnavailable
-from mtaq.state.suppressions import Suppression, format_list_tag
+from mtaq.rules.database import StateUnavailable
+from mtaq.rules.suppressions import Suppression, format_list_tag
 
 #: Requests per minute. A client limit for valid links would block providers and everyone behind the proxy.
 MAX_REQUESTS_PER_LINK, MAX_INVALID_REQUESTS_PER_CLIENT = 30, 60

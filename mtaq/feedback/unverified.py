@@ -12,20 +12,20 @@ import time
 from pathlib import Path
 from typing import Any
 
-from mtaq.cluster.database import DatabaseUnavailable
-from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.feedback.classify import classify_report, list_reported_recipients
 from mtaq.feedback.sealing import PropertySealer
 from mtaq.limits.deadlines import scale_deadline
-from mtaq.reports import Report
-from mtaq.state.blocking import start_in_thread
+from mtaq.protocols.reports import Report
+from mtaq.rules.blocking import start_in_thread
 from mtaq.storage import catalogue
+from mtaq.storage.history.files import HistorySearch
+from mtaq.storage.history.writer import WRITE_INTERVAL_S, EventDetail, clean_header_id
+from mtaq.storage.postgresql.database import DatabaseUnavailable
+from mtaq.storage.stores import open_stores
 from mtaq.telemetry.copy_events import choose_reported_copies, get_copy_id, group_by_copy, is_quoted
 from mtaq.telemetry.event_types import REPORT_LINKED
 from mtaq.telemetry.events import EventLog, Record
-from mtaq.telemetry.history import WRITE_INTERVAL_S, EventDetail, clean_header_id
-from mtaq.telemetry.history_files import HistorySearch
 
 SEARCH_TIMEOUT_S, DOWNLOAD_TIMEOUT_S = 0.5, 10.0
 #: Untrusted clients cause these searches, so they get a tenth of the time, after an initial burst.

@@ -1,6 +1,6 @@
 """The built-in pipeline steps ``sanitize-html`` and ``parse-full``.
 
-These wrap ``mtaq.mime``, and have the same timeouts and metrics as custom steps.
+These wrap ``mtaq.protocols.mime``, and have the same timeouts and metrics as custom steps.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from mtaq.config.hooks import ParseFull, SanitizeHtml
 from mtaq.hooks.code import HookBackend, HookPoint, HookResponse
 from mtaq.hooks.json_text import estimate_content_size
 from mtaq.hooks.threads import HookThreadPool
-from mtaq.mime.extract import extract_shared_fields
-from mtaq.mime.sanitize import Level, sanitize_html
 from mtaq.model.codec import decode_content, encode_content
+from mtaq.protocols.mime.extract import extract_shared_fields
+from mtaq.protocols.mime.sanitize import Level, sanitize_html
 
 #: Parsing this much HTML takes about a millisecond; larger messages use a thread.
 THREAD_THRESHOLD_BYTES = 16 * 1024

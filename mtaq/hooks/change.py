@@ -13,7 +13,6 @@ from typing import Any
 import orjson
 
 from mtaq.hooks.code import HookFailure
-from mtaq.mime.headers import body_start
 from mtaq.model.codec import (
     CONTENT_PROPERTIES,
     HEADER_PROPERTIES,
@@ -26,8 +25,9 @@ from mtaq.model.codec import (
 from mtaq.model.decision import READ_ONLY_PROPERTIES
 from mtaq.model.errors import BadMessage
 from mtaq.model.outbox import decode_outbox
-from mtaq.smtp.data import normalize_line_endings
-from mtaq.smtp.grammar import parse_mailbox
+from mtaq.protocols.mime.headers import body_start
+from mtaq.protocols.smtp.data import normalize_line_endings
+from mtaq.protocols.smtp.grammar import parse_mailbox
 
 #: The recipient limit, unless the original message had more.
 MAX_RECIPIENTS = 1000

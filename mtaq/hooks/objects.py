@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from email.message import EmailMessage
 from typing import Any
 
-from mtaq.mime.policy import SMTP_POLICY
 from mtaq.model.codec import get_inline_content, set_inline_content
+from mtaq.protocols.mime.policy import SMTP_POLICY
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,1 +1,1 @@
-"""Retry backoff, rate limiting and eviction algorithms. The current time is always an argument."""
+"""Backoff and rate algorithms, and the counters and connection slots that an instance's processes share."""

@@ -1,5 +1,5 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""A parsed envelope address (RFC 5321 §4.1.2). Validation is in ``mtaq.smtp.grammar``."""
+"""A parsed envelope address (RFC 5321 §4.1.2). Validation is in ``mtaq.protocols.smtp.grammar``."""
 
 from __future__ import annotations
 

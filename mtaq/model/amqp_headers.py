@@ -2,7 +2,8 @@
 """Every AMQP header that mtaq sets: its name, type and meaning, and the transitions that it survives.
 
 Code that republishes a message starts from ``Transition.keep_headers`` and adds its own. Any program can publish to the
-queues, so a header may have a value of any type. ``scripts/generate`` copies the table to docs/develop/amqp-headers.md.
+queues, so a header may have a value of any type. ``scripts/dev/generate`` copies the table to
+docs/develop/amqp-headers.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Parse a message's ``dsn`` property: the sender's DSN parameters (RFC 3461).
 
-Values are decoded; ``mtaq.smtp`` encodes them for the wire. Absent parameters are ``None``, because a relay must
-distinguish them from explicit defaults.
+Values are decoded; ``mtaq.protocols.smtp`` encodes them for the wire. Absent parameters are ``None``, because a relay
+must distinguish them from explicit defaults.
 """
 
 from __future__ import annotations

@@ -293,7 +293,7 @@ def _parse_local_ip(_: str, connection: Mapping[str, Any]) -> str | None:
 
 
 def _parse_header_edits(_: str, edits: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Check the types in the ``headers`` property. ``mime.edit`` validates the operations and header values."""
+    """Check the types in the ``headers`` property. ``mtaq.protocols.mime.edit`` validates the rest."""
     for operation, headers in edits.items():
         if operation == "remove" or headers is None:
             continue

@@ -1,6 +1,6 @@
 """What became of one outbox message. Its retry, bounce and results are derived from this alone.
 
-``mtaq.deliver.journal_codec`` converts outcomes to and from journal entries.
+``mtaq.storage.journal.codec`` converts outcomes to and from journal entries.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Networking and IPC: listeners, connections, TLS contexts and shared counters."""
+"""Networking: listeners, connections, TLS contexts and HTTP."""

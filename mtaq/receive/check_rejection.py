@@ -11,13 +11,13 @@ import re
 
 from mtaq.config.message_checks import RejectingCheck
 from mtaq.config.ranges import IpRanges
-from mtaq.mailauth.dmarc import DmarcResult
-from mtaq.mailauth.origin import Origin
-from mtaq.mailauth.spam import SpamResult
-from mtaq.mailauth.spf import SpfResult
 from mtaq.model.reply import Reply
+from mtaq.protocols.mailauth.dmarc import DmarcResult
+from mtaq.protocols.mailauth.origin import Origin
+from mtaq.protocols.mailauth.spam import SpamResult
+from mtaq.protocols.mailauth.spf import SpfResult
+from mtaq.protocols.smtp import codes
 from mtaq.receive.check_report import CheckReport
-from mtaq.smtp import codes
 
 _is_domain_name = re.compile(r"(?=.{1,253}\Z)[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*", re.IGNORECASE).fullmatch
 

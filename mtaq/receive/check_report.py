@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Any, cast
 
 from mtaq.config.message_checks import Check
-from mtaq.mailauth.verdict import CheckResult, Verdict
+from mtaq.protocols.mailauth.verdict import CheckResult, Verdict
 from mtaq.telemetry.event_types import Fields
 
 

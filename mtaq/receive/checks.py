@@ -1,8 +1,8 @@
 """Run a message's SPF, DKIM, DMARC, ARC, iprev and spam checks concurrently.
 
-The checks themselves are in ``mtaq.mailauth``. They share a 20-second deadline; DNS and the spam filter get slightly
-less, so that a check can report its own timeout. A check that times out or crashes yields ``temperror`` without
-affecting the others or the message. Large messages are parsed in a bounded number of threads.
+The checks themselves are in ``mtaq.protocols.mailauth``. They share a 20-second deadline; DNS and the spam filter get
+slightly less, so that a check can report its own timeout. A check that times out or crashes yields ``temperror``
+without affecting the others or the message. Large messages are parsed in a bounded number of threads.
 """
 
 from __future__ import annotations
@@ -14,23 +14,23 @@ from functools import cache, partial
 from typing import Any, NamedTuple, TypeVar
 
 from mtaq.config.message_checks import CHECKS, Check
-from mtaq.dns.resolver import Resolver
-from mtaq.mailauth.arc import check_arc
-from mtaq.mailauth.arc_chain import ArcChain, find_chain
-from mtaq.mailauth.dkim import DkimResult, DkimSignatures, check_dkim, find_signatures
-from mtaq.mailauth.dkim_message import SignedMessage, is_large
-from mtaq.mailauth.dmarc import evaluate_dmarc, find_policy, make_invalid_author_result
-from mtaq.mailauth.dmarc_walk import DmarcTree
-from mtaq.mailauth.from_field import find_author_domains
-from mtaq.mailauth.iprev import IprevResult, check_iprev
-from mtaq.mailauth.lookup import run_dns_steps
-from mtaq.mailauth.origin import Origin
-from mtaq.mailauth.spf import SpfResult, check_spf
-from mtaq.mailauth.verdict import CheckResult
 from mtaq.model.dns import DnsLookup
 from mtaq.model.message import StoredBody
+from mtaq.protocols.dns.resolver import Resolver
+from mtaq.protocols.mailauth.arc import check_arc
+from mtaq.protocols.mailauth.arc_chain import ArcChain, find_chain
+from mtaq.protocols.mailauth.dkim import DkimResult, DkimSignatures, check_dkim, find_signatures
+from mtaq.protocols.mailauth.dkim_message import SignedMessage, is_large
+from mtaq.protocols.mailauth.dmarc import evaluate_dmarc, find_policy, make_invalid_author_result
+from mtaq.protocols.mailauth.dmarc_walk import DmarcTree
+from mtaq.protocols.mailauth.from_field import find_author_domains
+from mtaq.protocols.mailauth.iprev import IprevResult, check_iprev
+from mtaq.protocols.mailauth.lookup import run_dns_steps
+from mtaq.protocols.mailauth.origin import Origin
+from mtaq.protocols.mailauth.spf import SpfResult, check_spf
+from mtaq.protocols.mailauth.verdict import CheckResult
 from mtaq.receive.check_report import CheckReport, InconclusiveResult
-from mtaq.spam.filter import SpamFilter
+from mtaq.receive.spam.filter import SpamFilter
 from mtaq.telemetry.event_types import CHECK_UNDECIDED
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter, histogram

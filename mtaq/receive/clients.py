@@ -13,13 +13,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from mtaq.limits.clients import client_key
-from mtaq.localdb.logins import LoginFailureStore
+from mtaq.limits.counters import CountTable
 from mtaq.model.message import ConnectionInfo
 from mtaq.model.reply import Reply
 from mtaq.net.addresses import is_internal
-from mtaq.net.counters import CountTable
-from mtaq.smtp import codes
-from mtaq.state.state import State
+from mtaq.protocols.smtp import codes
+from mtaq.rules.state import State
+from mtaq.storage.logins.local import LoginFailureStore
 
 #: The counting window, and the duration of a block.
 WINDOW_S = 600.0

@@ -1,9 +1,9 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
 """An inbound SMTP connection: feed bytes to the session, pass messages to ``Intake.accept``, and write replies.
 
-Protocol rules live in ``mtaq.smtp.server_session``, access control in ``receive.envelope`` and ``receive.policy``, and
-message handling in ``receive.intake``. At most one task runs per connection. Meanwhile input is buffered up to a limit,
-after which reading pauses.
+Protocol rules live in ``mtaq.protocols.smtp.server_session``, access control in ``receive.envelope`` and
+``receive.policy``, and message handling in ``receive.intake``. At most one task runs per connection. Meanwhile input is
+buffered up to a limit, after which reading pauses.
 
 The server owns that task, so it completes even if the client disconnects. Unexpected errors get a transient reply.
 """
@@ -18,18 +18,9 @@ from mtaq.limits.memory import MemoryLease
 from mtaq.model.errors import StoreError, describe_error
 from mtaq.model.message import ConnectionInfo
 from mtaq.model.reply import Reply
-from mtaq.receive.connection_services import ConnectionServices
-from mtaq.receive.decisions import call_command_hook
-from mtaq.receive.endpoints import Endpoints, get_endpoints
-from mtaq.receive.incoming import StreamedMessage
-from mtaq.receive.listener import is_tls_established
-from mtaq.receive.message import SessionContext, merge_recipients
-from mtaq.receive.policy import PortPolicy
-from mtaq.receive.progress import ConnectionTimers
-from mtaq.receive.proxy import ProxyHeader
-from mtaq.smtp import codes
-from mtaq.smtp.data import IncomingContent
-from mtaq.smtp.server_events import (
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.data import IncomingContent
+from mtaq.protocols.smtp.server_events import (
     Command,
     Event,
     Mail,
@@ -41,8 +32,17 @@ from mtaq.smtp.server_events import (
     ScramKeysRequest,
     StartTls,
 )
-from mtaq.smtp.server_options import SessionOptions
-from mtaq.smtp.server_session import ServerSession
+from mtaq.protocols.smtp.server_options import SessionOptions
+from mtaq.protocols.smtp.server_session import ServerSession
+from mtaq.receive.connection_services import ConnectionServices
+from mtaq.receive.decisions import call_command_hook
+from mtaq.receive.endpoints import Endpoints, get_endpoints
+from mtaq.receive.incoming import StreamedMessage
+from mtaq.receive.listener import is_tls_established
+from mtaq.receive.message import SessionContext, merge_recipients
+from mtaq.receive.policy import PortPolicy
+from mtaq.receive.progress import ConnectionTimers
+from mtaq.receive.proxy import ProxyHeader
 
 #: Input buffered while a reply is pending; beyond this, reading pauses.
 MAX_BUFFERED_BYTES: Final = 256 * 1024

@@ -13,14 +13,18 @@ from mtaq.broker.health import BrokerHealth
 from mtaq.broker.port import Broker
 from mtaq.feedback.incoming import IncomingFeedback
 from mtaq.feedback.unverified import UnverifiedLinker
+from mtaq.limits.counters import CountTable
 from mtaq.limits.memory import MemoryBudget
-from mtaq.localdb.logins import LoginFailureStore
+from mtaq.limits.slots import ConnectionSlots
 from mtaq.model.errors import StoreError
 from mtaq.model.message import ConnectionInfo
 from mtaq.model.reply import Reply
 from mtaq.net.certificates import ServerTls
-from mtaq.net.counters import CountTable
-from mtaq.net.slots import ConnectionSlots
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.content_lines import ContentDecoder
+from mtaq.protocols.smtp.data import DataContent, IncomingContent
+from mtaq.protocols.smtp.server_events import MailTransaction
+from mtaq.protocols.smtp.server_session import ServerSession
 from mtaq.receive.clients import AbuseTracker, is_abuse
 from mtaq.receive.domains import DomainCheck
 from mtaq.receive.envelope import EnvelopeHandler
@@ -31,13 +35,9 @@ from mtaq.receive.malformed import log_malformed_commands
 from mtaq.receive.policy import PortPolicy
 from mtaq.receive.rejected_mail import RejectedMailSaver
 from mtaq.receive.senders import SenderGuard
-from mtaq.smtp import codes
-from mtaq.smtp.content_lines import ContentDecoder
-from mtaq.smtp.data import DataContent, IncomingContent
-from mtaq.smtp.server_events import MailTransaction
-from mtaq.smtp.server_session import ServerSession
-from mtaq.state.state import State
-from mtaq.store.content import MessageStore
+from mtaq.rules.state import State
+from mtaq.storage.content.store import MessageStore
+from mtaq.storage.logins.local import LoginFailureStore
 from mtaq.telemetry.event_types import SESSION_CLOSED, SESSION_REFUSED, STORE_LOST
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter

@@ -11,10 +11,10 @@ from typing import Any, Literal
 from mtaq.model.address import format_address
 from mtaq.model.decision import Decision, accept
 from mtaq.model.reply import Reply
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.grammar import parse_forward_path
+from mtaq.protocols.smtp.server_events import Command, Mail, MailTransaction, Rcpt
 from mtaq.receive.message import MessageDropped, MessageRejected, ReceivedMessage, SessionContext
-from mtaq.smtp import codes
-from mtaq.smtp.grammar import parse_forward_path
-from mtaq.smtp.server_events import Command, Mail, MailTransaction, Rcpt
 
 
 async def call_command_hook(command: Command, context: SessionContext) -> Reply:

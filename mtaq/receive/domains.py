@@ -12,12 +12,12 @@ import re
 
 from mtaq.config import ReceiveOptions
 from mtaq.config.inbound import DomainRequirement
-from mtaq.dns.resolver import Resolver
 from mtaq.model.address import Address
 from mtaq.model.errors import NoSuchDomain, ResolverError
 from mtaq.model.reply import Reply
-from mtaq.smtp import codes
-from mtaq.smtp.grammar import to_a_label_domain
+from mtaq.protocols.dns.resolver import Resolver
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.grammar import to_a_label_domain
 
 #: Well within the five minutes that a client waits for a MAIL or RCPT reply (RFC 5321 §4.5.3.2).
 TIMEOUT_S = 20.0

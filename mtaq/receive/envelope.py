@@ -14,19 +14,19 @@ from typing import Any
 from mtaq.config.inbound import DomainRequirement
 from mtaq.feedback.incoming import IncomingFeedback
 from mtaq.limits.clients import client_key
-from mtaq.localdb.quotas import Quota
+from mtaq.limits.counters import CountTable
 from mtaq.model.address import Address, format_address
 from mtaq.model.reply import Reply
-from mtaq.net.counters import CountTable
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.server_events import Mail, MailTransaction, Rcpt
 from mtaq.receive.decisions import call_recipient_hook, call_sender_hook
 from mtaq.receive.domains import DomainCheck
 from mtaq.receive.message import MessageRejected, SessionContext, Stage
 from mtaq.receive.probes import is_probe
 from mtaq.receive.rejected_mail import RejectedMailSaver
 from mtaq.receive.senders import SenderGuard
-from mtaq.smtp import codes
-from mtaq.smtp.server_events import Mail, MailTransaction, Rcpt
-from mtaq.state.state import State
+from mtaq.rules.state import State
+from mtaq.storage.quotas.local import Quota
 from mtaq.telemetry.event_types import MESSAGE_REFUSED
 from mtaq.telemetry.events import EventLog
 

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from mtaq.mime.headers import MAX_HEADER_BYTES, body_start, header_end
 from mtaq.model.errors import StoreError, StoreFull
 from mtaq.model.reply import Reply
 from mtaq.model.stored_key import StoredKey
-from mtaq.smtp import codes
-from mtaq.smtp.content_lines import ContentDecoder
-from mtaq.smtp.server_events import MailTransaction
-from mtaq.store.content import ContentWriter
+from mtaq.protocols.mime.headers import MAX_HEADER_BYTES, body_start, header_end
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.content_lines import ContentDecoder
+from mtaq.protocols.smtp.server_events import MailTransaction
+from mtaq.storage.content.store import ContentWriter
 
 
 class StoredContent(NamedTuple):

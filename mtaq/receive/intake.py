@@ -17,10 +17,6 @@ from typing import Any, Final
 from mtaq.broker.port import Broker
 from mtaq.feedback.incoming import IncomingFeedback
 from mtaq.feedback.unverified import UnverifiedLinker
-from mtaq.localdb.quotas import QuotaCharge
-from mtaq.mime.extract import extract_shared_fields
-from mtaq.mime.headers import body_start, find_special_headers
-from mtaq.mime.tidy import HIDDEN_HEADERS, remove_hidden_headers
 from mtaq.model.amqp_headers import TRACE_HEADER, Headers
 from mtaq.model.codec import STORED_PROPERTIES, stored_properties
 from mtaq.model.copies import (
@@ -37,6 +33,12 @@ from mtaq.model.identity import RANDOM_BYTES, TRACE_RANDOM_BYTES, make_tracepare
 from mtaq.model.queue_message import INBOX_TYPE, REPORT_TYPE, QueueMessage
 from mtaq.model.reply import Reply
 from mtaq.model.stored_key import StoredKey
+from mtaq.protocols.mime.extract import extract_shared_fields
+from mtaq.protocols.mime.headers import body_start, find_special_headers
+from mtaq.protocols.mime.tidy import HIDDEN_HEADERS, remove_hidden_headers
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.grammar import to_a_label_domain
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive.decisions import call_message_hooks
 from mtaq.receive.incoming import store_error_reply
 from mtaq.receive.message import (
@@ -59,15 +61,13 @@ from mtaq.receive.steps import (
     run_checks,
     update_extracted,
 )
-from mtaq.smtp import codes
-from mtaq.smtp.grammar import to_a_label_domain
-from mtaq.smtp.server_events import MailTransaction
-from mtaq.state.state import State
-from mtaq.store.content import MessageStore
+from mtaq.rules.state import State
+from mtaq.storage.content.store import MessageStore
+from mtaq.storage.history.writer import EventDetail
+from mtaq.storage.quotas.local import QuotaCharge
 from mtaq.telemetry.batched_counter import BatchedCounter
 from mtaq.telemetry.event_types import MESSAGE_ACCEPTED, MESSAGE_DROPPED, MESSAGE_REFUSED, STORE_LOST, Fields
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.history import EventDetail
 from mtaq.telemetry.metrics import counter
 
 #: The final reply lists each message ID only if it fits this size and the line limit of RFC 5321 §4.5.3.1.5.

@@ -20,8 +20,8 @@ import termios
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, NamedTuple
 
+from mtaq.limits.slots import ConnectionSlots
 from mtaq.model.errors import is_out_of_files
-from mtaq.net.slots import ConnectionSlots
 from mtaq.receive.proxy import MalformedHeader, ProxyHeader
 from mtaq.receive.proxy_reader import read_header
 

@@ -1,7 +1,7 @@
 """SMTP AUTH handling: failure delays, lockout and logging.
 
-The backends in ``mtaq.smtpauth`` verify credentials. An unavailable backend causes a transient failure. Passwords are
-never logged, nor are usernames of failed attempts, since users sometimes swap the two.
+The backends in ``mtaq.receive.auth`` verify credentials. An unavailable backend causes a transient failure. Passwords
+are never logged, nor are usernames of failed attempts, since users sometimes swap the two.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ import hmac
 
 from mtaq.model.login import AuthVerdict
 from mtaq.model.reply import Reply
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.scram import ScramKeys
+from mtaq.protocols.smtp.server_events import PasswordLogin, ScramFinished, ScramKeysRequest
+from mtaq.receive.auth.authenticator import Authenticator
 from mtaq.receive.clients import AbuseTracker
 from mtaq.receive.message import SessionContext
-from mtaq.smtp import codes
-from mtaq.smtp.scram import ScramKeys
-from mtaq.smtp.server_events import PasswordLogin, ScramFinished, ScramKeysRequest
-from mtaq.smtpauth.authenticator import Authenticator
 from mtaq.telemetry.event_types import LOGIN_ACCEPTED, LOGIN_REFUSED, LOGIN_UNAVAILABLE, Fields
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter

@@ -12,25 +12,26 @@ from typing import Any
 from mtaq.broker.health import BrokerHealth, connect_with_retry
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import broker_max_bytes, create_broker
-from mtaq.cluster.stores import open_stores
 from mtaq.config import ReceiveOptions, Settings
 from mtaq.config.logins import AuthBackendConfig
 from mtaq.config.process import GRACE_S
-from mtaq.dns.resolver import create_resolver
 from mtaq.feedback.incoming import IncomingFeedback
 from mtaq.feedback.service import FeedbackService
 from mtaq.feedback.unsubscribe import UnsubscribeEndpoint
 from mtaq.feedback.unverified import UnverifiedLinker
 from mtaq.hooks.loading import HookRegistry
+from mtaq.limits.counters import CountTable, uptime_s
 from mtaq.limits.memory import MemoryBudget
+from mtaq.limits.slots import open_slots
 from mtaq.model.queue_message import BrokerState
 from mtaq.model.times import utc_now
 from mtaq.net.addresses import list_host_ips
 from mtaq.net.certificates import ServerTls, TlsOptions, tls_options
-from mtaq.net.counters import CountTable, uptime_s
 from mtaq.net.http_server import HttpServer
 from mtaq.net.listeners import Listener
-from mtaq.net.slots import open_slots
+from mtaq.protocols.dns.resolver import create_resolver
+from mtaq.receive.auth.authenticator import Authenticator
+from mtaq.receive.auth.build import build_authenticator
 from mtaq.receive.checks import CheckRunner
 from mtaq.receive.clients import WINDOW_S as ABUSE_WINDOW_S
 from mtaq.receive.connection_services import ServerResources
@@ -39,19 +40,18 @@ from mtaq.receive.intake import IntakeOptions
 from mtaq.receive.policy import PortPolicy, advertised_size
 from mtaq.receive.senders import SenderGuard
 from mtaq.receive.service import ListeningPort, SmtpServer
+from mtaq.receive.spam.filter import SpamFilter, build_spam_filter
 from mtaq.receive.spool import SpoolWatcher
 from mtaq.receive.spool_intake import SpoolIntake, spool_receive_options
-from mtaq.smtpauth.authenticator import Authenticator
-from mtaq.smtpauth.build import build_authenticator
-from mtaq.spam.filter import SpamFilter, build_spam_filter
-from mtaq.state.hostnames import Hostnames
-from mtaq.state.rules.sender import has_quotas
-from mtaq.state.state import create_state, subscribe_to_changes
+from mtaq.rules.hostnames import Hostnames
+from mtaq.rules.state import create_state, subscribe_to_changes
+from mtaq.rules.types.sender import has_quotas
+from mtaq.runtime.tasks import BackgroundTasks
 from mtaq.storage import catalogue
-from mtaq.store.content import open_message_store
+from mtaq.storage.content.store import open_message_store
+from mtaq.storage.stores import open_stores
 from mtaq.telemetry.event_types import LOGIN_BACK_END_LOST, SPAM_FILTER_LOST
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.tasks import BackgroundTasks
 
 
 def local_authserv_ids(settings: Settings) -> frozenset[str]:

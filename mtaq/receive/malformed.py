@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from mtaq.model.message import ConnectionInfo
 from mtaq.model.reply import Reply
-from mtaq.smtp.client_reply import sanitize_text
+from mtaq.protocols.smtp.client_reply import sanitize_text
 from mtaq.telemetry.event_types import MESSAGE_REFUSED
 from mtaq.telemetry.events import EventLog
 

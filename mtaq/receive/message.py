@@ -32,9 +32,9 @@ from mtaq.model.message import ConnectionInfo, SpoolFileInfo, StoredBody
 from mtaq.model.reply import Reply
 from mtaq.model.stored_key import StoredKey
 from mtaq.model.times import format_time
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive.check_report import CheckReport
 from mtaq.receive.policy import PortPolicy
-from mtaq.smtp.server_events import MailTransaction
 
 #: Larger content is encoded in chunks, because one emoji makes a Python string use four bytes per character.
 _CHUNK_BYTES: Final = 2**20

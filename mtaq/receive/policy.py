@@ -14,13 +14,13 @@ from mtaq.hooks.pipeline import Pipeline
 from mtaq.model.queue_message import BrokerState
 from mtaq.model.reply import Reply
 from mtaq.net.addresses import is_internal
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.server_options import SessionOptions
+from mtaq.receive.auth.authenticator import Authenticator
 from mtaq.receive.checks import CheckRunner
-from mtaq.smtp import codes
-from mtaq.smtp.server_options import SessionOptions
-from mtaq.smtpauth.authenticator import Authenticator
-from mtaq.spam.filter import SpamFilter
-from mtaq.state.hostnames import Hostnames
-from mtaq.state.rules.block import Block
+from mtaq.receive.spam.filter import SpamFilter
+from mtaq.rules.hostnames import Hostnames
+from mtaq.rules.types.block import Block
 
 #: TLS handshake timeout, unless ``smtp-timeout`` is shorter.
 HANDSHAKE_TIMEOUT_S = 30.0

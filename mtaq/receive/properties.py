@@ -1,8 +1,8 @@
 """Convert ``x-mq-*`` headers into JSON properties.
 
-``extraction_mode`` decides which clients may use them, and ``mime.mq_fields`` removes them from the content. Reserved
-names are ignored. Any other invalid header raises ``BadField``: guessing could misroute the message, and an invalid
-property would otherwise be noticed only after acceptance.
+``extraction_mode`` decides which clients may use them, and ``mtaq.protocols.mime.mq_fields`` removes them from the
+content. Reserved names are ignored. Any other invalid header raises ``BadField``: guessing could misroute the message,
+and an invalid property would otherwise be noticed only after acceptance.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from mtaq.config import ReceiveOptions
 from mtaq.config.values import choice, integer, parse_boolean, queue_name
-from mtaq.mime.mq_fields import PREFIX, parse_mq_field, split_mq_fields
-from mtaq.mime.words import decode_words
 from mtaq.model.address import format_address
 from mtaq.model.errors import MtaqError
 from mtaq.model.ip import parse_unmapped_ip
 from mtaq.model.message import Security
 from mtaq.model.reply import Reply, reply
 from mtaq.model.times import format_time, parse_time
+from mtaq.protocols.mime.mq_fields import PREFIX, parse_mq_field, split_mq_fields
+from mtaq.protocols.mime.words import decode_words
+from mtaq.protocols.smtp.grammar import parse_reverse_path
 from mtaq.receive.message import InboxRecipient
-from mtaq.smtp.grammar import parse_reverse_path
 
 #: Per-message limits on header count, total size and name length.
 MAX_HEADERS = 100

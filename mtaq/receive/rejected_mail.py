@@ -16,9 +16,9 @@ from mtaq.model.address import Address
 from mtaq.model.errors import BrokerError
 from mtaq.model.identity import RANDOM_BYTES, transaction_id
 from mtaq.model.queue_message import INBOX_TYPE, QueueMessage
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive.message import MessageRejected, ReceivedMessage, SessionContext, encode_inbox
 from mtaq.receive.publish import publish_all
-from mtaq.smtp.server_events import MailTransaction
 from mtaq.telemetry.metrics import counter
 
 #: Limit on rejected mail being published, including overhead.

@@ -8,11 +8,11 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from mtaq.mime.received import build_missing_headers
-from mtaq.mime.tidy import find_missing_blank_line, merge_recipient_headers
 from mtaq.model.address import address_parts
+from mtaq.protocols.mime.received import build_missing_headers
+from mtaq.protocols.mime.tidy import find_missing_blank_line, merge_recipient_headers
+from mtaq.protocols.smtp.grammar import to_a_label_domain
 from mtaq.receive.message import ReceivedMessage, SessionContext
-from mtaq.smtp.grammar import to_a_label_domain
 
 _needs_no_quotes = re.compile(r'[^][\s"(),:;<>@\\]+|"(?:[^"\\]|\\.)*"').fullmatch
 

@@ -1,7 +1,7 @@
 """Detect and parse reports (DSN, ARF, DMARC, TLS-RPT) in mail to local addresses.
 
-Ordinary mail costs only a quick check. Possible reports are parsed by ``mtaq.reports`` in threads. Only a few run at
-once, to limit the memory used for decompression. A parsing failure never rejects the message.
+Ordinary mail costs only a quick check. Possible reports are parsed by ``mtaq.protocols.reports`` in threads. Only a few
+run at once, to limit the memory used for decompression. A parsing failure never rejects the message.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from mtaq.feedback.incoming import IncomingFeedback
 from mtaq.feedback.unverified import UnverifiedLinker
 from mtaq.model.errors import StoreError
 from mtaq.model.message import StoredBody
+from mtaq.protocols.reports import Report, may_be_report, parse_report
+from mtaq.protocols.reports.counts import count_by_domain
+from mtaq.protocols.reports.report import MAX_REPORT_BYTES
+from mtaq.protocols.smtp import codes
 from mtaq.receive.message import InboxRecipient, MessageRejected, ReceivedMessage, SessionContext
-from mtaq.reports import Report, may_be_report, parse_report
-from mtaq.reports.counts import count_by_domain
-from mtaq.reports.report import MAX_REPORT_BYTES
-from mtaq.smtp import codes
-from mtaq.state.database import StateUnavailable
+from mtaq.rules.database import StateUnavailable
+from mtaq.storage.history.writer import EventDetail
 from mtaq.telemetry.event_types import REPORT_RECOGNIZED
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.history import EventDetail
 from mtaq.telemetry.metrics import counter
 
 #: Maximum reports parsed concurrently per process.

@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from mtaq.localdb.quotas import Quota, QuotaCharge, QuotaExceeded, QuotaStore
-from mtaq.mime.headers import header_end
 from mtaq.model.address import Address, address_parts
 from mtaq.model.errors import BrokerError, ConfigError
 from mtaq.model.reply import reply
+from mtaq.protocols.mime.headers import header_end
+from mtaq.protocols.smtp import codes
 from mtaq.receive.message import MessageRejected, ReceivedMessage, Stage
-from mtaq.smtp import codes
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.sender import Account, Permissions, Violation, find_permissions
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.types.sender import Account, Permissions, Violation, find_permissions
+from mtaq.storage.quotas.local import Quota, QuotaCharge, QuotaExceeded, QuotaStore
 
 
 class SenderGuard:

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Final
 
 from mtaq.net.certificates import ServerTls
+from mtaq.protocols.smtp import codes
 from mtaq.receive.connection import OpenConnections, SmtpConnection
 from mtaq.receive.connection_services import ConnectionServices, ServerResources
 from mtaq.receive.endpoints import normalize_ip
@@ -24,10 +25,9 @@ from mtaq.receive.intake import IntakeOptions
 from mtaq.receive.listener import Acceptor, HandshakeOptions
 from mtaq.receive.policy import PortPolicy
 from mtaq.receive.proxy import ProxyHeader
-from mtaq.smtp import codes
+from mtaq.runtime.tasks import cancel_and_wait
 from mtaq.telemetry.event_types import PROXY_REFUSED
 from mtaq.telemetry.metrics import counter, gauge
-from mtaq.telemetry.tasks import cancel_and_wait
 
 SWEEP_INTERVAL_S: Final = 1.0
 #: When file descriptors run out, connections idle for this long are closed in batches.

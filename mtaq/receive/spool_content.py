@@ -11,15 +11,15 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from mtaq.mime.addresses import MAX_ADDRESSES, extract_addresses
-from mtaq.mime.edit import edit_headers
-from mtaq.mime.headers import MAX_FIELDS, MAX_HEADER_BYTES, Field, header_end, iter_fields
-from mtaq.mime.recipients import recipients_from_headers
-from mtaq.mime.words import decode_header_bytes
 from mtaq.model.address import Address
 from mtaq.model.errors import MtaqError
-from mtaq.smtp.data import MAX_HEADER_LINE_BYTES, has_long_header_line
-from mtaq.smtp.grammar import parse_mailbox, parse_reverse_path
+from mtaq.protocols.mime.addresses import MAX_ADDRESSES, extract_addresses
+from mtaq.protocols.mime.edit import edit_headers
+from mtaq.protocols.mime.headers import MAX_FIELDS, MAX_HEADER_BYTES, Field, header_end, iter_fields
+from mtaq.protocols.mime.recipients import recipients_from_headers
+from mtaq.protocols.mime.words import decode_header_bytes
+from mtaq.protocols.smtp.data import MAX_HEADER_LINE_BYTES, has_long_header_line
+from mtaq.protocols.smtp.grammar import parse_mailbox, parse_reverse_path
 
 _ENVELOPE_FIELD = b"x-mq-envelope"
 _SENDER_FIELDS = (b"return-path", b"from", b"sender")

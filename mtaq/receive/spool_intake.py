@@ -12,11 +12,11 @@ from mtaq.config import ReceiveOptions
 from mtaq.config.spool import SpoolOptions
 from mtaq.model.message import ConnectionInfo, SpoolFileInfo
 from mtaq.model.reply import Reply
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive.intake import Intake
 from mtaq.receive.message import SessionContext
 from mtaq.receive.policy import PortPolicy
 from mtaq.receive.spool_directory import SpooledMessage
-from mtaq.smtp.server_events import MailTransaction
 
 #: Placeholder session and client for logs and the ``Received:`` header.
 SESSION_ID = "spool"

@@ -10,16 +10,16 @@ import asyncio
 from functools import partial
 from typing import Any, Final
 
-from mtaq.mailauth.authres import format_authres
-from mtaq.mailauth.authres_forged import remove_forged_results
-from mtaq.mailauth.origin import Origin
-from mtaq.mailauth.spf import SpfResult
-from mtaq.mailauth.spf_received import format_received_spf
-from mtaq.mime.extract import EXTRACTED_NAMES, extract_shared_fields
-from mtaq.mime.headers import header_end
-from mtaq.mime.mq_fields import strip_mq_fields
-from mtaq.mime.received import build_received_header, build_return_path_header
 from mtaq.model.address import Address, address_parts
+from mtaq.protocols.mailauth.authres import format_authres
+from mtaq.protocols.mailauth.authres_forged import remove_forged_results
+from mtaq.protocols.mailauth.origin import Origin
+from mtaq.protocols.mailauth.spf import SpfResult
+from mtaq.protocols.mailauth.spf_received import format_received_spf
+from mtaq.protocols.mime.extract import EXTRACTED_NAMES, extract_shared_fields
+from mtaq.protocols.mime.headers import header_end
+from mtaq.protocols.mime.mq_fields import strip_mq_fields
+from mtaq.protocols.mime.received import build_received_header, build_return_path_header
 from mtaq.receive.check_rejection import find_check_rejection
 from mtaq.receive.checks import CheckRunner
 from mtaq.receive.message import MessageRejected, ReceivedMessage, SessionContext

@@ -1,1 +1,1 @@
-"""The processes of an instance: the supervisor and its workers."""
+"""The processes of an instance: the supervisor, its workers and their background tasks."""

@@ -7,13 +7,13 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
 
-from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.model.errors import ConfigError
 from mtaq.model.extras import describe_missing_extra
 from mtaq.storage import catalogue
+from mtaq.storage.history.writer import HistoryWriter
+from mtaq.storage.stores import open_stores
 from mtaq.telemetry.events import EventLog, Record, open_sink
-from mtaq.telemetry.history import HistoryWriter
 from mtaq.telemetry.libraries import capture_library_logs
 
 

@@ -10,25 +10,25 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from mtaq.broker.setup import create_broker, prepare_queues
-from mtaq.cluster.stats import StatsRelay, stats_exchange
-from mtaq.cluster.stores import open_stores
+from mtaq.broker.stats_relay import StatsRelay, stats_exchange
 from mtaq.config import Settings
 from mtaq.model.times import utc_now
-from mtaq.net.control_socket import ControlSocket
-from mtaq.net.frames import stream_stats
 from mtaq.net.listeners import Listener
 from mtaq.net.monitor import MonitorResponse, MonitorServer
-from mtaq.net.run_directory import WorkerNumbers
 from mtaq.runtime import exits
+from mtaq.runtime.ipc.control_socket import ControlSocket
+from mtaq.runtime.ipc.frames import stream_stats
+from mtaq.runtime.ipc.run_directory import WorkerNumbers
 from mtaq.runtime.logs import open_log
 from mtaq.runtime.supervisor import Supervisor
+from mtaq.runtime.tasks import BackgroundTasks
 from mtaq.storage import catalogue
+from mtaq.storage.stores import open_stores
 from mtaq.telemetry import metrics
 from mtaq.telemetry.event_types import (
     CONFIG_LOADED,
     SERVICE_STARTED,
 )
-from mtaq.telemetry.tasks import BackgroundTasks
 from mtaq.version import __version__
 
 #: File descriptors that a worker needs for the broker, logs and event loop.

@@ -17,13 +17,14 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
-from mtaq.cluster.stats import StatsRelay
+from mtaq.broker.stats_relay import StatsRelay
 from mtaq.config import ConfigErrors, Settings, changed_keys, check_merged, merge_live
 from mtaq.model.errors import ConfigError, TopologyMismatch
-from mtaq.net.control import ControlChannel
 from mtaq.net.listeners import Listener
 from mtaq.runtime import exits
+from mtaq.runtime.ipc.control import ControlChannel
 from mtaq.runtime.queries import WorkerQueries
+from mtaq.runtime.tasks import BackgroundTasks
 from mtaq.runtime.worker_status import MAX_RESTART_DELAY_S, MIN_RESTART_DELAY_S, MIN_UPTIME_S, STARTUP_GRACE_S, Worker
 from mtaq.telemetry import metrics
 from mtaq.telemetry.event_types import (
@@ -34,7 +35,6 @@ from mtaq.telemetry.event_types import (
     WORKER_STARTED,
 )
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.tasks import BackgroundTasks
 
 #: Worker exit statuses that a restart cannot fix.
 FATAL_STATUSES = (exits.CONFIG, exits.NO_PERMISSION)
@@ -120,7 +120,7 @@ class Supervisor:
         }
 
     def report_health(self) -> dict[str, Any]:
-        """Return the workers' states and open incidents, for ``mtaq.diagnostics.health.processes``."""
+        """Return the workers' states and open incidents, for ``mtaq.admin.diagnostics.health.processes``."""
         workers, now = [worker for worker in self.workers if worker.handles_mail], time.monotonic()
         incidents = [incident for worker in workers for incident in worker.last_report.get("incidents", ())]
         return {
@@ -138,7 +138,7 @@ class Supervisor:
 
     def render_metrics(self) -> bytes:
         """Return the response body of ``/metrics``. Called from the monitor's threads."""
-        from mtaq.diagnostics.health.metrics import collect_gauges  # slow to import, and only needed when scraped
+        from mtaq.admin.diagnostics.health.metrics import collect_gauges  # slow to import, and only needed when scraped
 
         try:
             gauges = collect_gauges(self._settings)

@@ -26,16 +26,16 @@ from typing import TYPE_CHECKING, Any
 from mtaq.config import Settings, merge_live
 from mtaq.model.errors import BrokerError, ConfigError
 from mtaq.model.queue_message import STALLED, WAITING_FOR_DATABASE, BrokerState
-from mtaq.net.control import ControlChannel
-from mtaq.net.frames import stream_stats
 from mtaq.net.listeners import Listener
 from mtaq.runtime import exits
+from mtaq.runtime.ipc.control import ControlChannel
+from mtaq.runtime.ipc.frames import stream_stats
 from mtaq.runtime.logs import open_log, start_history
 from mtaq.runtime.loop import run_in_loop
+from mtaq.runtime.tasks import BackgroundTasks
 from mtaq.telemetry.event_types import CLUSTER_LOST, CLUSTER_STATEMENT_FAILED, CONFIG_REFUSED, STATE_LOST
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.incidents import Incident
-from mtaq.telemetry.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from mtaq.deliver.main import DeliveryWorker
@@ -258,9 +258,9 @@ def build_report(service: ReceiveWorker | DeliveryWorker, events: EventLog) -> d
 
 async def watch_peers(service: ReceiveWorker | DeliveryWorker, settings: Settings, events: EventLog, role: str) -> None:
     """Once the service is up, look for processes that use a different database or store, or our ``server-id``."""
-    from mtaq.cluster.lease import read_instance_id
-    from mtaq.cluster.stores import open_stores
-    from mtaq.state.peers import PeerWatch
+    from mtaq.rules.peers import PeerWatch
+    from mtaq.storage.postgresql.lease import read_instance_id
+    from mtaq.storage.stores import open_stores
 
     while service.broker_state is not BrokerState.UP:  # noqa: ASYNC110 - the state has no event to wait for
         await asyncio.sleep(POLL_INTERVAL_S)

@@ -7,7 +7,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from mtaq.net.control import ControlChannel
+from mtaq.runtime.ipc.control import ControlChannel
 
 #: The restart delay doubles, up to the maximum, while a worker keeps exiting soon after it starts.
 MIN_RESTART_DELAY_S = 0.2

@@ -1,1 +1,1 @@
-"""Stored state. ``catalogue`` lists every file, table and queue, and ``schema/`` has the SQL for the tables."""
+"""Stored state. ``catalogue`` lists every file, table and queue, and ``stores`` opens the local or shared stores."""

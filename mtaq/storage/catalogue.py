@@ -1,8 +1,8 @@
 """Every file, table and queue that mtaq stores, with its format, size limit, need for a backup and personal data.
 
-The code takes its file names and schemas from here, and ``scripts/generate`` writes the backup guide's tables and the
-storage reference from it. To store something new, add an entry; ``tests/integration/state/test_stored_state.py`` fails
-on anything that is unlisted. Temporary files, which are renamed or deleted at once, have no entry.
+The code takes its file names and schemas from here, and ``scripts/dev/generate`` writes the backup guide's tables and
+the storage reference from it. To store something new, add an entry; ``tests/integration/runtime/test_stored_state.py``
+fails on anything that is unlisted. Temporary files, which are renamed or deleted at once, have no entry.
 """
 
 from __future__ import annotations
@@ -277,7 +277,7 @@ QUEUE_DB = SqliteDatabase(
         _PROBE,
         StoredTable("clock", "The offset between the wall clock and the uptime", _ONE_ROW)))
 QUEUE_LOCKS = replace(_WRITE_LOCKS, parent=Location.EMBEDDED_QUEUE)
-#: Each SQLite database that uses ``mtaq.localdb.sqlite_file`` has one in its directory.
+#: Each SQLite database that uses ``mtaq.storage.sqlite.file`` has one in its directory.
 WRITE_LOCKS, JOURNAL_LOCKS, IDEMPOTENCY_LOCKS, QUOTAS_LOCKS = (
     replace(_WRITE_LOCKS, parent=database.parent)
     for database in (API_REQUESTS_DB, JOURNAL_DB, IDEMPOTENCY_DB, QUOTAS_DB))

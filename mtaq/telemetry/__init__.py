@@ -1,1 +1,1 @@
-"""Logging, message history, metrics and tracing."""
+"""Log events, message traces, metrics and OpenTelemetry."""

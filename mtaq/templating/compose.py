@@ -18,11 +18,11 @@ from email.policy import SMTP
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from mtaq.mime.edit import make_field
-from mtaq.mime.entity import MAX_PARTS, parse_parameters
-from mtaq.mime.received import format_header_date
-from mtaq.mime.words import decode_words
 from mtaq.model.errors import BadMessage
+from mtaq.protocols.mime.edit import make_field
+from mtaq.protocols.mime.entity import MAX_PARTS, parse_parameters
+from mtaq.protocols.mime.received import format_header_date
+from mtaq.protocols.mime.words import decode_words
 from mtaq.templating.mailboxes import decode_address_header, format_mailbox, parse_mailboxes, to_single_line
 from mtaq.templating.texts import TextRenderer, encode_body_text, quote_url
 
@@ -50,7 +50,7 @@ _IGNORED_PROPERTIES = (
 )  # fmt: skip
 _ATTACHMENT_PROPERTIES = ("name", "type", "cid", "data", "text", "key", "url")
 _ATTACHMENT_ALIASES = {"filename": "name", "contenttype": "type", "contentid": "cid"}
-#: Headers that ``mime.headers`` cannot set.
+#: Headers that ``mtaq.protocols.mime.headers`` cannot set.
 _RESERVED_HEADERS = ("bcc", "mime-version", "message-id")
 _is_field_name = re.compile(r"[!-9;-~]{1,76}").fullmatch
 _is_parameter_name = re.compile(r"[a-z0-9_.-]+").fullmatch

@@ -11,9 +11,9 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
-from mtaq.mime.words import decode_words, encode_words, has_encoded_word
 from mtaq.model.errors import BadMessage
-from mtaq.smtp.grammar import parse_mailbox, to_a_label_domain
+from mtaq.protocols.mime.words import decode_words, encode_words, has_encoded_word
+from mtaq.protocols.smtp.grammar import parse_mailbox, to_a_label_domain
 from mtaq.templating.values import to_text
 
 #: The specials of RFC 5322 §3.2.3, which are mapped to private-use code points.

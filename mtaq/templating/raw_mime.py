@@ -12,13 +12,13 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
-from mtaq.mime.charsets import decode, find_codec
-from mtaq.mime.edit import make_field
-from mtaq.mime.entity import MAX_DEPTH, MAX_PARTS, Entity, iter_child_spans, parse_entity, parse_parameters
-from mtaq.mime.headers import header_end, unfold
-from mtaq.mime.transfer import decode_body, fits_unencoded, to_base64, to_quoted_printable
-from mtaq.mime.words import decode_header_bytes, decode_words
 from mtaq.model.errors import BadMessage
+from mtaq.protocols.mime.charsets import decode, find_codec
+from mtaq.protocols.mime.edit import make_field
+from mtaq.protocols.mime.entity import MAX_DEPTH, MAX_PARTS, Entity, iter_child_spans, parse_entity, parse_parameters
+from mtaq.protocols.mime.headers import header_end, unfold
+from mtaq.protocols.mime.transfer import decode_body, fits_unencoded, to_base64, to_quoted_printable
+from mtaq.protocols.mime.words import decode_header_bytes, decode_words
 from mtaq.templating.mailboxes import decode_address_header, parse_mailboxes
 from mtaq.templating.texts import TextRenderer
 

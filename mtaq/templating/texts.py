@@ -8,9 +8,9 @@ from functools import cache
 from typing import Any
 from urllib.parse import quote
 
-from mtaq.mime.transfer import to_base64, to_quoted_printable
-from mtaq.mime.words import decode_words, encode_words, has_encoded_word
 from mtaq.model.errors import BadMessage
+from mtaq.protocols.mime.transfer import to_base64, to_quoted_printable
+from mtaq.protocols.mime.words import decode_words, encode_words, has_encoded_word
 from mtaq.templating.mailboxes import escape_specials, to_single_line
 from mtaq.templating.modifiers import to_html
 from mtaq.templating.template import MAX_TAGS, ValueFormatter, compile_template

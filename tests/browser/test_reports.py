@@ -10,7 +10,7 @@ from playwright.sync_api import Page, expect
 
 from tests.support.console import ConsoleStack
 from tests.support.instance import wait_until
-from tests.unit.reports.mails import AGGREGATE, TLS_REPORT, aggregate_mail, mixed, part
+from tests.unit.protocols.reports.mails import AGGREGATE, TLS_REPORT, aggregate_mail, mixed, part
 
 FAILED = (
     b"<record><row><source_ip>192.0.2.66</source_ip><count>9</count><policy_evaluated><dkim>fail</dkim><spf>fail</spf>"

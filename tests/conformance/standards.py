@@ -15,7 +15,7 @@ from tests.conformance.vectors import HERE
 PAGE = HERE.parent.parent / "docs" / "reference" / "standards.md"
 
 _HEAD = """\
-<!-- Written by scripts/standards; do not edit. -->
+<!-- Written by scripts/dev/standards; do not edit. -->
 # Standards
 
 This page describes the choices that mtaq makes where a standard allows them, and where it deviates.

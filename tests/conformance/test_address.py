@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mtaq.smtp.grammar import parse_mailbox, to_a_label_domain
+from mtaq.protocols.smtp.grammar import parse_mailbox, to_a_label_domain
 from tests.conformance.vectors import cases, departs
 from tests.support.dialog import DEFAULT_OPTIONS, SessionTransport
 

@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
-from mtaq.dns.resolver import Resolver, ResolverOptions
-from mtaq.mailauth.arc import ArcResult, check_arc
-from mtaq.mailauth.arc_chain import find_chain
-from mtaq.mailauth.arc_seal import ChainVerdict, build_arc_set
-from mtaq.mailauth.arc_seal_results import merge_results_headers
-from mtaq.mailauth.dkim_message import SignedMessage
-from mtaq.mailauth.dkim_sign import Signer
-from mtaq.mailauth.dkim_sign_key import load_key
-from mtaq.mailauth.dkim_tags import parse_tags
-from mtaq.mailauth.lookup import DnsSteps, run_dns_steps
+from mtaq.protocols.dns.resolver import Resolver, ResolverOptions
+from mtaq.protocols.mailauth.arc import ArcResult, check_arc
+from mtaq.protocols.mailauth.arc_chain import find_chain
+from mtaq.protocols.mailauth.arc_seal import ChainVerdict, build_arc_set
+from mtaq.protocols.mailauth.arc_seal_results import merge_results_headers
+from mtaq.protocols.mailauth.dkim_message import SignedMessage
+from mtaq.protocols.mailauth.dkim_sign import Signer
+from mtaq.protocols.mailauth.dkim_sign_key import load_key
+from mtaq.protocols.mailauth.dkim_tags import parse_tags
+from mtaq.protocols.mailauth.lookup import DnsSteps, run_dns_steps
 from tests.conformance.vectors import departs, params
 from tests.support.dns_server import DnsServer
 from tests.support.zones import run_with_zones, split_zones

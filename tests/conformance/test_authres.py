@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from mtaq.mailauth.authres import AuthresSyntaxError, format_authres, parse_authres
-from mtaq.mailauth.authres_forged import remove_forged_results
+from mtaq.protocols.mailauth.authres import AuthresSyntaxError, format_authres, parse_authres
+from mtaq.protocols.mailauth.authres_forged import remove_forged_results
 from tests.conformance.vectors import departs, params
 
 OURS = "mx.relay.test"

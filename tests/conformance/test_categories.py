@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from mtaq.reports import parse_report
-from mtaq.reports.categories import categorize_reply
+from mtaq.protocols.reports import parse_report
+from mtaq.protocols.reports.categories import categorize_reply
 from tests.conformance.vectors import cases, home
 
 WORDS = {

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from mtaq.model.login import AuthVerdict
-from mtaq.smtpauth.crypt import verify_password
-from mtaq.smtpauth.users_file import PasswordFileBackend
+from mtaq.receive.auth.crypt import verify_password
+from mtaq.receive.auth.users_file import PasswordFileBackend
 from tests.conformance.vectors import cases, departs
 
 SUITE = "crypt/hashes"

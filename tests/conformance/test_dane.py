@@ -11,7 +11,7 @@ import pytest
 
 from mtaq.deliver.tls.dane import Tlsa, usable_records, verify_chain
 from mtaq.deliver.tls.policy import TlsPolicies
-from mtaq.dns.resolver import Resolver, ResolverOptions
+from mtaq.protocols.dns.resolver import Resolver, ResolverOptions
 from tests.conformance.vectors import about, home, params
 from tests.support.delivery import Clock, DeliveryHarness, options, outbox_json
 from tests.support.dns_server import DnsServer

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from mtaq.dns.resolver import Resolver, ResolverOptions
-from mtaq.mailauth.dkim import DkimResult, check_dkim, find_signatures
-from mtaq.mailauth.dkim_message import SignedMessage
-from mtaq.mailauth.lookup import DnsSteps, run_dns_steps
+from mtaq.protocols.dns.resolver import Resolver, ResolverOptions
+from mtaq.protocols.mailauth.dkim import DkimResult, check_dkim, find_signatures
+from mtaq.protocols.mailauth.dkim_message import SignedMessage
+from mtaq.protocols.mailauth.lookup import DnsSteps, run_dns_steps
 from tests.conformance.vectors import departs, home, params
 from tests.support.dns_server import DnsServer
 from tests.support.zones import run_with_zones, split_zones

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from mtaq.dns.resolver import Resolver, ResolverOptions
-from mtaq.mailauth.dmarc import DmarcResult
-from mtaq.mailauth.lookup import DnsSteps, run_dns_steps
+from mtaq.protocols.dns.resolver import Resolver, ResolverOptions
+from mtaq.protocols.mailauth.dmarc import DmarcResult
+from mtaq.protocols.mailauth.lookup import DnsSteps, run_dns_steps
 from tests.conformance.vectors import departs, params
 from tests.support.dmarc import check_dmarc
 from tests.support.dns_server import DnsServer

@@ -12,14 +12,14 @@ from typing import Any
 import orjson
 import pytest
 
-from mtaq.mime.describe import parse_full
-from mtaq.mime.entity import iter_child_spans, parse_entity
-from mtaq.mime.extract import extracted
 from mtaq.model.address import Address
 from mtaq.model.codec import decode_content
+from mtaq.protocols.mime.describe import parse_full
+from mtaq.protocols.mime.entity import iter_child_spans, parse_entity
+from mtaq.protocols.mime.extract import extracted
+from mtaq.protocols.reports import may_be_report, parse_report
+from mtaq.protocols.reports.fields import parse_groups
 from mtaq.receive.message import InboxRecipient, encode_inbox
-from mtaq.reports import may_be_report, parse_report
-from mtaq.reports.fields import parse_groups
 from tests.conformance.vectors import SUITES, departs, home, params
 from tests.support.dialog import DEFAULT_OPTIONS, SessionTransport
 

@@ -17,7 +17,7 @@ import pytest
 from jsonschema import Draft202012Validator
 from reference.schema import schema
 
-from mtaq.reports import may_be_report, parse_report
+from mtaq.protocols.reports import may_be_report, parse_report
 from tests.conformance.vectors import HERE, departs, home, params
 
 SCHEMA = Draft202012Validator(schema("report")["properties"]["report"])

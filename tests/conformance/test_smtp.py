@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from mtaq.smtp.server_options import SessionOptions
+from mtaq.protocols.smtp.server_options import SessionOptions
 from tests.conformance.vectors import cases, departs
 from tests.support.dialog import DEFAULT_OPTIONS, SessionTransport
 

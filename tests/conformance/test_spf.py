@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 import spf as pyspf
 
-from mtaq.dns.resolver import Resolver, ResolverOptions
-from mtaq.mailauth.lookup import DnsSteps, run_dns_steps
-from mtaq.mailauth.spf import SpfResult, check_spf
 from mtaq.model.address import Address
 from mtaq.model.dns import DnsQuery, DnsStatus
+from mtaq.protocols.dns.resolver import Resolver, ResolverOptions
+from mtaq.protocols.mailauth.lookup import DnsSteps, run_dns_steps
+from mtaq.protocols.mailauth.spf import SpfResult, check_spf
 from tests.conformance.vectors import departs, params
 from tests.support.dns_server import DnsServer
 from tests.support.replay import LookUp, run_with_replay

@@ -9,7 +9,7 @@ from tests.conformance.vectors import SUITES, case_ids, departures
 
 
 def test_documentation_page_of_supported_standards_is_up_to_date() -> None:
-    assert main(["--check"]) == 0, "run scripts/standards"
+    assert main(["--check"]) == 0, "run scripts/dev/standards"
 
 
 def test_each_known_deviation_from_test_vectors_names_an_existing_case_and_a_reason() -> None:

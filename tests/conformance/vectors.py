@@ -8,7 +8,7 @@ To add a suite:
 2. Write ``test_<directory>.py`` with ``@pytest.mark.parametrize("case", params("<directory>/<name>"))``. List any case
    that cannot pass in ``departures.json``. The test asserts ``is_met is not departs(suite, case["id"])``, so it also
    fails when a listed case starts to pass.
-3. Run ``scripts/standards`` to update the counts.
+3. Run ``scripts/dev/standards`` to update the counts.
 
 A file has either ``cases``, or ``scenarios`` that each have a zone and named ``tests``. Each such test is a case with
 the ID ``<scenario description>/<name>`` and a ``scenario`` key. A case without an ``id`` uses its ``file`` or

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.hosts import DATABASE_IP, Cluster, Host, busiest_minute, message, running_hosts
-from tests.support.instance import ROOT, wait_until
+from tests.support.instance import RELEASES, ROOT, wait_until
 from tests.support.load import Load
 from tests.support.postgresql import PostgresServer, running_server
 from tests.support.rabbitmq import RabbitNode
@@ -26,7 +26,8 @@ FAULT_S = 15 if LONG else 0
 RECOVERY_S = 240
 BURST = 6
 THROTTLE_PER_MINUTE = 300
-OLD_RELEASES = ["bb223a8", "a1fa9b2f"]
+#: The first release had no cluster.
+OLD_RELEASES = RELEASES[1:]
 
 pytestmark = [pytest.mark.faults, pytest.mark.rabbitmq, pytest.mark.peers("ip")]
 
@@ -146,6 +147,7 @@ def old_release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPat
     if archive.returncode:
         pytest.skip("needs the git history")
     subprocess.run(["tar", "-xC", directory], input=archive.stdout, check=True)
+    (directory / "mtaq" / "version.py").write_text('__version__ = "old"')
     return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
 
 
@@ -173,7 +175,7 @@ async def test_rolling_upgrade_neither_loses_nor_duplicates_mail(
         hosts = start_old_hosts(cluster, "abc", old_release)
         cluster.publish(*(message(recipient, idempotency_key="order") for recipient in keyed))
         cluster.wait_for_mail(keyed)
-        assert "copy_id" not in wait_until(lambda: cluster.events("delivery.delivered"), "the old release's log")[0]
+        assert {event["version"] for event in cluster.events("service.started")} == {"old"}
         async with sending(cluster) as traffic:
             for host in hosts:
                 assert await asyncio.to_thread(host.stop) == 0

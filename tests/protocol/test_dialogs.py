@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.smtp import codes, server_session
+from mtaq.protocols.smtp import codes, server_session
 from tests.support.dialog import SessionTransport, read_dialog, run_dialog
 
 pytestmark = pytest.mark.compiled

@@ -12,21 +12,21 @@ from typing import Any
 import pytest
 import trustme
 
-from mtaq.localdb.logins import LoginFailureStore
+from mtaq.limits.slots import ConnectionSlots
 from mtaq.model.decision import Decision, accept
 from mtaq.model.login import AuthVerdict
 from mtaq.model.queue_message import BrokerState, QueueMessage
 from mtaq.net.certificates import ServerTls, TlsOptions
 from mtaq.net.listeners import listen
-from mtaq.net.slots import ConnectionSlots
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.scram import ScramKeys
+from mtaq.protocols.smtp.server_options import SessionOptions
 from mtaq.receive.clients import AbuseTracker
 from mtaq.receive.intake import IntakeOptions
 from mtaq.receive.logins import AuthHandler
 from mtaq.receive.policy import PortPolicy
 from mtaq.receive.service import ListeningPort, SmtpServer
-from mtaq.smtp import codes
-from mtaq.smtp.scram import ScramKeys
-from mtaq.smtp.server_options import SessionOptions
+from mtaq.storage.logins.local import LoginFailureStore
 from tests.support.dialog import SCRAM_KEYS, USERS, Dialog, read_dialog, run_dialog
 from tests.support.waiting import MAX_WAIT_S
 from tests.unit.receive.fakes import Counts, Names, State, event_log, facilities, settings

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from urllib.parse import urlsplit
 
-from mtaq.cluster.database import SharedDatabase
+from mtaq.storage.postgresql.database import SharedDatabase
 from tests.support.waiting import until
 
 

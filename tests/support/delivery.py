@@ -19,19 +19,19 @@ import orjson
 from mtaq.config import DeliverOptions, DeliveryTimeouts
 from mtaq.config.storage import StorageOptions
 from mtaq.deliver.contents import ContentLoader
-from mtaq.deliver.journal import DeliveryJournal
 from mtaq.deliver.main import DeliveryPipeline, DeliveryResources
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.routing.router import NetworkContext
 from mtaq.deliver.tls.policy import TlsPolicies
-from mtaq.localdb.journal import JournalEntry
 from mtaq.model.dns import MxHost
 from mtaq.model.errors import BrokerUnavailable, NoSuchDomain, TooLarge, UnconfirmedPublish
 from mtaq.model.queue_message import OUTBOX_TYPE, BrokerState, QueueDelivery, QueueMessage
 from mtaq.net.addresses import is_local_ip, is_private
 from mtaq.net.tls import client_context
-from mtaq.state.rule_set import LiveRules, build_index
-from mtaq.store.content import MessageStore
+from mtaq.rules.rule_set import LiveRules, build_index
+from mtaq.storage.content.store import MessageStore
+from mtaq.storage.journal.file import JournalEntry
+from mtaq.storage.journal.local import DeliveryJournal
 from mtaq.telemetry.events import EventLog
 from tests.support.counters import new_counters
 from tests.support.waiting import MAX_WAIT_S as MAX_WAIT_S

@@ -28,9 +28,9 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from mtaq.model.reply import Reply
-from mtaq.smtp import codes
-from mtaq.smtp.scram import derive_keys
-from mtaq.smtp.server_events import (
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.scram import derive_keys
+from mtaq.protocols.smtp.server_events import (
     Event,
     Mail,
     MessageComplete,
@@ -40,8 +40,8 @@ from mtaq.smtp.server_events import (
     ScramKeysRequest,
     StartTls,
 )
-from mtaq.smtp.server_options import SessionOptions
-from mtaq.smtp.server_session import ServerSession
+from mtaq.protocols.smtp.server_options import SessionOptions
+from mtaq.protocols.smtp.server_session import ServerSession
 
 #: The session options, unless the dialog file overrides them.
 DEFAULT_OPTIONS = SessionOptions(

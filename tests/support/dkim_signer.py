@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.padding import PKCS1v15
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
-from mtaq.mailauth.dkim_canonical import RawField, compute_body_hashes, parse_canonicalization
-from mtaq.mailauth.dkim_message import SignedMessage
+from mtaq.protocols.mailauth.dkim_canonical import RawField, compute_body_hashes, parse_canonicalization
+from mtaq.protocols.mailauth.dkim_message import SignedMessage
 
 Key = rsa.RSAPrivateKey | Ed25519PrivateKey
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from mtaq.mailauth.dmarc import DmarcResult, evaluate_dmarc, find_policy, make_invalid_author_result
-from mtaq.mailauth.dmarc_walk import DmarcTree
-from mtaq.mailauth.from_field import find_author_domains
-from mtaq.mailauth.lookup import DnsSteps
+from mtaq.protocols.mailauth.dmarc import DmarcResult, evaluate_dmarc, find_policy, make_invalid_author_result
+from mtaq.protocols.mailauth.dmarc_walk import DmarcTree
+from mtaq.protocols.mailauth.from_field import find_author_domains
+from mtaq.protocols.mailauth.lookup import DnsSteps
 
 
 def check_dmarc(

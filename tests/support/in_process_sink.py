@@ -10,14 +10,14 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from mtaq.cli.sink.addresses import SinkAddress
+from mtaq.cli.sink.certificates import SinkAuthority
+from mtaq.cli.sink.host import SinkHost
+from mtaq.cli.sink.profile import Profile
+from mtaq.cli.sink.record import SinkRecorder
+from mtaq.cli.sink.script import parse_script
+from mtaq.cli.sink.server import SinkBuilder, start, stop
 from mtaq.net.listeners import listen
-from mtaq.sink.addresses import SinkAddress
-from mtaq.sink.certificates import SinkAuthority
-from mtaq.sink.host import SinkHost
-from mtaq.sink.profile import Profile
-from mtaq.sink.record import SinkRecorder
-from mtaq.sink.script import parse_script
-from mtaq.sink.server import SinkBuilder, start, stop
 
 
 class Notes:

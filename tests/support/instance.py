@@ -18,6 +18,8 @@ from tests.support.ports import free_port as free_port
 from tests.support.waiting import MAX_WAIT_S
 
 ROOT = Path(__file__).resolve().parents[2]
+#: The commits of earlier releases, oldest first.
+RELEASES = ["147c4a3", "bb223a8", "a1fa9b2f", "b27726ce"]
 
 
 def wait_until(condition: Any, what: str, deadline_s: float = MAX_WAIT_S) -> Any:

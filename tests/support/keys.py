@@ -6,7 +6,7 @@ from functools import cache
 
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from mtaq.mailauth.dkim_sign_key import SigningKey, load_key
+from mtaq.protocols.mailauth.dkim_sign_key import SigningKey, load_key
 from tests.support.dkim_signer import ed25519_key, record, rsa_key
 
 

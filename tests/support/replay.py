@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from mtaq.mailauth.lookup import DnsSteps
 from mtaq.model.dns import DnsAnswer, DnsQuery
+from mtaq.protocols.mailauth.lookup import DnsSteps
 
 T = TypeVar("T")
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from mtaq.state.rule import Rule, get_rule_type
-from mtaq.state.rule_set import LiveRules, build_live_rules
-from mtaq.state.scopes import DeliveryPath
-from mtaq.state.suppressions import Suppression
+from mtaq.rules.rule import Rule, get_rule_type
+from mtaq.rules.rule_set import LiveRules, build_live_rules
+from mtaq.rules.scopes import DeliveryPath
+from mtaq.rules.suppressions import Suppression
 
 START = datetime(2026, 3, 1, 12, tzinfo=UTC)
 

@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Any, cast
 
-from mtaq.net.slots import (
+from mtaq.limits.slots import (
     _CLAIM_LOCK_COUNT,
     _CLAIM_LOCKS_OFFSET,
     _OVERFLOW_OWNER,

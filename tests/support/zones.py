@@ -10,8 +10,8 @@ from typing import Any
 
 import dns.name
 
-from mtaq.mailauth.lookup import DnsSteps
 from mtaq.model.dns import DnsAnswer, DnsQuery, DnsStatus
+from mtaq.protocols.mailauth.lookup import DnsSteps
 
 Zones = dict[str, Any]
 

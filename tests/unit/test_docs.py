@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from mtaq.admin.diagnostics.health.metrics import HEALTH_METRICS
 from mtaq.cli.main import COMMANDS, build_full_parser
 from mtaq.config.table import OPTIONS, is_key
 from mtaq.console.health.monitoring import CONSOLE_METRICS
-from mtaq.diagnostics.health.metrics import HEALTH_METRICS
 from mtaq.model.reply import Reply
-from mtaq.smtp import codes
+from mtaq.protocols.smtp import codes
 from mtaq.telemetry.event_types import EVENTS, Fields
 from tests.support.sources import SOURCES, parse_file
 

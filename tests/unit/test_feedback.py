@@ -33,14 +33,14 @@ from mtaq.model.address import Address
 from mtaq.model.errors import BadMessage, BrokerUnavailable, StoreUnavailable
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.times import utc_now
+from mtaq.protocols.reports import Report
 from mtaq.receive.message import MessageRejected
 from mtaq.receive.reports import ReportReader
-from mtaq.reports import Report
+from mtaq.rules.database import StateUnavailable
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.suppressions import Suppression
+from mtaq.rules.types.rewrite import RewriteRule, RewriteRules
 from mtaq.runtime.logs import open_log
-from mtaq.state.database import StateUnavailable
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.rewrite import RewriteRule, RewriteRules
-from mtaq.state.suppressions import Suppression
 from mtaq.templating.render import add_link_variable, render_message
 from tests.support.waiting import MAX_WAIT_S
 

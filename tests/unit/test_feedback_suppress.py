@@ -16,10 +16,10 @@ from mtaq.feedback.records import Feedback, SentMail
 from mtaq.feedback.suppress import decide_suppression
 from mtaq.feedback.tokens import Tokens, UnsubscribeLink, mask_token
 from mtaq.model.times import utc_now
-from mtaq.reports import Report
-from mtaq.state.database import open_database
-from mtaq.state.suppression_store import SuppressionStore
-from mtaq.state.suppressions import Suppression, describe_for_sender, format_feedback_reason
+from mtaq.protocols.reports import Report
+from mtaq.rules.database import open_database
+from mtaq.rules.suppression_store import SuppressionStore
+from mtaq.rules.suppressions import Suppression, describe_for_sender, format_feedback_reason
 
 NOW = utc_now().replace(microsecond=0)
 ANN = "ann@example.com"

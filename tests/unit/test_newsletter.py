@@ -9,7 +9,7 @@ import pytest
 
 from mtaq.examples.newsletter import Mailing
 from mtaq.examples.people import read_rows
-from mtaq.model.table_columns import TableError
+from mtaq.protocols.tables.columns import TableError
 
 TEMPLATE = {"envelope": "news@shop.example", "mime": {"text": "Dear {$name}, you owe {$amount}."}}
 

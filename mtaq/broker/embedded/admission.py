@@ -1,7 +1,7 @@
 """Disk space admission control for the embedded queue.
 
-New mail may not use the reserve (``mtaq.localdb.disk_space``). A process holding unacknowledged messages may use most
-of it, because its retries and results replace those messages. Acks may use all of it.
+New mail may not use the reserve (``mtaq.storage.sqlite.disk_space``). A process holding unacknowledged messages may use
+most of it, because its retries and results replace those messages. Acks may use all of it.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 import sqlite3
 from pathlib import Path
 
-from mtaq.localdb.disk_space import DiskSpace
 from mtaq.model.errors import QueueFull
+from mtaq.storage.sqlite.disk_space import DiskSpace
 
 #: The reserve divided by this number is kept for acks alone.
 _ACK_RESERVE_DIVISOR = 4

@@ -39,7 +39,6 @@ from mtaq.broker.embedded.properties import encode_properties
 from mtaq.broker.embedded.scan import PAGE_SIZE, scan
 from mtaq.broker.embedded.store import FetchedMessages, QueueStore
 from mtaq.broker.port import NO_HEADERS, ScanSelector
-from mtaq.localdb.group_commit import GroupCommit, OnState
 from mtaq.model.errors import TooLarge
 from mtaq.model.queue_message import (
     URGENT_PRIORITY,
@@ -50,6 +49,7 @@ from mtaq.model.queue_message import (
     QueueSpec,
     ScanCounts,
 )
+from mtaq.storage.sqlite.group_commit import GroupCommit, OnState
 
 #: Timeout for operations that do not take one.
 _TIMEOUT_S = 30.0

@@ -21,9 +21,9 @@ from mtaq.broker.embedded.operations import (
 )
 from mtaq.broker.embedded.properties import decode_properties, encode_properties
 from mtaq.broker.port import REMOVE, Removal, ScanSelector
-from mtaq.localdb.group_commit import GroupCommit
 from mtaq.model.errors import UnconfirmedPublish
 from mtaq.model.queue_message import QueueDepth, ScanCounts
+from mtaq.storage.sqlite.group_commit import GroupCommit
 
 #: Messages per transaction; kept small because other processes wait meanwhile.
 PAGE_SIZE = 250

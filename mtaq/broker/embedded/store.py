@@ -2,7 +2,7 @@
 
 Each transaction acknowledges, publishes, releases and fetches messages, in that order. This module also shares messages
 fairly between processes and recovers the messages of dead processes. The SQL is in ``tables``; batching and error
-recovery are in ``mtaq.localdb.group_commit``.
+recovery are in ``mtaq.storage.sqlite.group_commit``.
 
 A message is delivered only after its ownership is committed, so it is always marked as redelivered after a crash.
 In-memory state is updated after the commit, so a failed batch changes nothing.
@@ -41,12 +41,12 @@ from mtaq.broker.embedded.operations import (
     StopConsuming,
     Subscription,
 )
-from mtaq.localdb.disk_space import measure_disk_space
-from mtaq.localdb.file_locks import RangeLocks
-from mtaq.localdb.sqlite_file import FIRST_FREE_BYTE, SqliteFile, make_private_directory
 from mtaq.model.errors import TopologyMismatch, UnconfirmedPublish
 from mtaq.model.queue_message import MAX_URGENT_STREAK, URGENT_PRIORITY, QueueSpec
 from mtaq.storage import catalogue
+from mtaq.storage.sqlite.disk_space import measure_disk_space
+from mtaq.storage.sqlite.file import FIRST_FREE_BYTE, SqliteFile, make_private_directory
+from mtaq.storage.sqlite.file_locks import RangeLocks
 
 #: Polling interval for other processes' commits; it resets to the minimum after each one.
 _POLL_MIN_S, _POLL_MAX_S = 0.002, 0.015

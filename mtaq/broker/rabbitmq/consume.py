@@ -28,7 +28,7 @@ from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S, AmqpLink, translate_errors
 from mtaq.broker.rabbitmq.wire import Wire
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import QueueDelivery
-from mtaq.telemetry.tasks import cancel_and_wait
+from mtaq.runtime.tasks import cancel_and_wait
 
 _LOG = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from aiormq.exceptions import ChannelAccessRefused
 from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S, AmqpLink, translate_errors
 from mtaq.model.errors import BrokerUnavailable
-from mtaq.telemetry.tasks import BackgroundTasks
+from mtaq.runtime.tasks import BackgroundTasks
 
 _LOG = logging.getLogger(__name__)
 

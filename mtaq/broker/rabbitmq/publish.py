@@ -30,7 +30,7 @@ from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.broker.rabbitmq.urgent import UrgentQueues
 from mtaq.model.errors import BrokerUnavailable, TooLarge, UnconfirmedPublish
 from mtaq.model.queue_message import URGENT_PRIORITY, QueueMessage, urgent_queue
-from mtaq.telemetry.tasks import cancel_and_wait
+from mtaq.runtime.tasks import cancel_and_wait
 
 T = TypeVar("T")
 

@@ -17,7 +17,7 @@ from mtaq.broker.rabbitmq.link import AmqpLink
 from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import URGENT_PRIORITY, QueueDelivery, urgent_queue
-from mtaq.telemetry.tasks import cancel_and_wait
+from mtaq.runtime.tasks import cancel_and_wait
 
 #: How often to check whether a missing urgent queue has been created.
 RECHECK_INTERVAL_S = 60.0

@@ -21,11 +21,11 @@ from mtaq.config import Settings
 from mtaq.config.logins import AuthBackendConfig
 from mtaq.config.values import integer
 from mtaq.model.login import AuthVerdict
+from mtaq.receive.auth.authenticator import is_well_formed
+from mtaq.receive.auth.build import build_authenticator
+from mtaq.receive.auth.users_file import PasswordFileBackend
 from mtaq.runtime import exits
 from mtaq.runtime.loop import run_in_loop
-from mtaq.smtpauth.authenticator import is_well_formed
-from mtaq.smtpauth.build import build_authenticator
-from mtaq.smtpauth.users_file import PasswordFileBackend
 
 _CLIENT_IP = "127.0.0.1"
 _MAX_LINE_BYTES = 4096

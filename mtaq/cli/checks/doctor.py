@@ -12,24 +12,24 @@ import json
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
+from mtaq.admin.diagnostics.broker import check_broker
+from mtaq.admin.diagnostics.certificates import check_certificates
+from mtaq.admin.diagnostics.cluster import check_peers
+from mtaq.admin.diagnostics.finding import ERROR, OK, WARNING, Finding
+from mtaq.admin.diagnostics.health.assessment import assess, describe_disk
+from mtaq.admin.diagnostics.health.observation import Observation, observe
+from mtaq.admin.diagnostics.host import check_clock, check_instance
+from mtaq.admin.diagnostics.outbound import check_outbound
+from mtaq.admin.diagnostics.resolver import check_resolver
+from mtaq.admin.diagnostics.routes import ROUTE_RULE_TYPES, check_routes
+from mtaq.admin.diagnostics.smtp import check_ports
+from mtaq.admin.diagnostics.source_ips import SOURCE_RULE_TYPES, check_source_ips
+from mtaq.admin.diagnostics.trial import check_trial_settings
 from mtaq.cli.checks.output import print_finding
 from mtaq.cli.helpers import add_command, read_database_if_available
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import load_or_exit
 from mtaq.config import Settings
-from mtaq.diagnostics.broker import check_broker
-from mtaq.diagnostics.certificates import check_certificates
-from mtaq.diagnostics.cluster import check_peers
-from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
-from mtaq.diagnostics.health.assessment import assess, describe_disk
-from mtaq.diagnostics.health.observation import Observation, observe
-from mtaq.diagnostics.host import check_clock, check_instance
-from mtaq.diagnostics.outbound import check_outbound
-from mtaq.diagnostics.resolver import check_resolver
-from mtaq.diagnostics.routes import ROUTE_RULE_TYPES, check_routes
-from mtaq.diagnostics.smtp import check_ports
-from mtaq.diagnostics.source_ips import SOURCE_RULE_TYPES, check_source_ips
-from mtaq.diagnostics.trial import check_trial_settings
 from mtaq.runtime import exits
 from mtaq.runtime.loop import run_in_loop
 

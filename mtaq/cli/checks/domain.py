@@ -10,19 +10,19 @@ import json
 import platform
 from collections.abc import Mapping, Sequence
 
+from mtaq.admin.diagnostics.finding import ERROR, Finding
+from mtaq.admin.diagnostics.source_ips import SOURCE_RULE_TYPES, list_source_ips
 from mtaq.cli.helpers import make_argument_type, read_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.terminal import print_error, sanitize_text
-from mtaq.diagnostics.finding import ERROR, Finding
-from mtaq.diagnostics.source_ips import SOURCE_RULE_TYPES, list_source_ips
-from mtaq.dns.resolver import create_resolver
 from mtaq.model.extras import describe_missing_extra
 from mtaq.model.times import utc_now
+from mtaq.protocols.dns.resolver import create_resolver
+from mtaq.protocols.smtp.grammar import parse_domain, to_a_label_domain
+from mtaq.rules.values import parse_ip
 from mtaq.runtime import exits
 from mtaq.runtime.loop import run_in_loop
-from mtaq.smtp.grammar import parse_domain, to_a_label_domain
-from mtaq.state.values import parse_ip
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
@@ -55,7 +55,7 @@ def _parse_domain(text: str) -> str:
 def _check_domain(args: argparse.Namespace) -> int:
     settings = load_or_exit(args)
     try:
-        from mtaq.diagnostics.domain import DomainChecks
+        from mtaq.admin.diagnostics.domain import DomainChecks
     except ImportError:
         return print_error("check-domain", describe_missing_extra("check-domain"), exits.UNAVAILABLE)
     rules = read_database(settings, lambda database: database.read([*SOURCE_RULE_TYPES, "dkim_keys"])[1])

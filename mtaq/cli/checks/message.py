@@ -21,19 +21,19 @@ from mtaq.cli.terminal import print_error, sanitize_text
 from mtaq.config import ReceiveOptions, Settings
 from mtaq.config.message_checks import CHECKS
 from mtaq.config.values import integer
-from mtaq.dns.resolver import create_resolver
-from mtaq.mailauth.origin import Origin
-from mtaq.mime.headers import iter_fields
 from mtaq.model.address import Address
 from mtaq.model.times import utc_now
+from mtaq.protocols.dns.resolver import create_resolver
+from mtaq.protocols.mailauth.origin import Origin
+from mtaq.protocols.mime.headers import iter_fields
+from mtaq.protocols.smtp.grammar import parse_mailbox
 from mtaq.receive.check_rejection import find_check_rejection
 from mtaq.receive.check_report import CheckReport
 from mtaq.receive.checks import CheckRunner
+from mtaq.receive.spam.filter import build_spam_filter
+from mtaq.rules.values import parse_ip
 from mtaq.runtime import exits
 from mtaq.runtime.loop import run_in_loop
-from mtaq.smtp.grammar import parse_mailbox
-from mtaq.spam.filter import build_spam_filter
-from mtaq.state.values import parse_ip
 from mtaq.telemetry.events import EventLog, open_sink
 
 _LINE_END = re.compile(rb"\r?\n")

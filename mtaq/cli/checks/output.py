@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import textwrap
 
+from mtaq.admin.diagnostics.finding import Finding
 from mtaq.cli.terminal import sanitize_text
-from mtaq.diagnostics.finding import Finding
 
 _WIDTH = 110
 

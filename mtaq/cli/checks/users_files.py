@@ -9,8 +9,8 @@ import sys
 
 from mtaq.config import Settings
 from mtaq.config.logins import FileAuthConfig
+from mtaq.receive.auth.users_file import check_password_file
 from mtaq.runtime import exits
-from mtaq.smtpauth.users_file import check_password_file
 
 _MAX_WARNINGS = 20
 

@@ -17,21 +17,21 @@ from mtaq.cli.queue.helpers import run_with_broker
 from mtaq.cli.shared_history import refresh_history
 from mtaq.cli.terminal import sanitize_text
 from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
-from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
 from mtaq.runtime.logs import history_directory
+from mtaq.storage.history.files import HistorySearch
+from mtaq.storage.history.pending import PendingMessage, fold_pending, read_history
+from mtaq.storage.stores import open_stores
 from mtaq.telemetry.event_order import order_events
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history_files import HistorySearch
 from mtaq.telemetry.message_trace import get_transaction_id
-from mtaq.telemetry.pending import PendingMessage, fold_pending, read_history
 from mtaq.telemetry.query import split_recipients
 
 if TYPE_CHECKING:
     from mtaq.admin.cancel import CancelMode, CancelReport, CancelRequest
-    from mtaq.state.audit_log import Author
+    from mtaq.rules.audit_log import Author
 
 _MAX_ID_SEARCH_EVENTS = 100_000
 
@@ -57,7 +57,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 def _cancel(args: argparse.Namespace) -> int:
     from mtaq.admin.cancel import CancelRequest  # slow to import
-    from mtaq.state.database import StateUnavailable
+    from mtaq.rules.database import StateUnavailable
 
     query = parse_query_or_exit("cancel", args.words, now=utc_now())
     if bool(query.terms) == bool(args.ids):

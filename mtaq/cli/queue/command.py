@@ -12,6 +12,7 @@ from typing import Any
 from mtaq.admin.inject import prepare_injection
 from mtaq.admin.peek import preview_message, read_stored_bodies, redact_properties
 from mtaq.broker.port import Broker
+from mtaq.broker.requeue import QueuedMail
 from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import add_command, make_argument_type, print_rows
 from mtaq.cli.message_file import read_messages
@@ -21,7 +22,6 @@ from mtaq.cli.queue.helpers import find_custom_queues, run_with_broker
 from mtaq.cli.queue.requeue import parse_limit
 from mtaq.cli.terminal import sanitize_text
 from mtaq.config import Settings
-from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.errors import BadMessage
 from mtaq.model.masking import mask_invalid_json, mask_properties
 from mtaq.model.queue_message import QueueDepth, ScannedMessage

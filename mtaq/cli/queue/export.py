@@ -35,7 +35,7 @@ from mtaq.model.errors import BadMessage, StoreError
 from mtaq.model.queue_message import ScannedMessage
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
-from mtaq.store.content import MessageStore, open_message_store
+from mtaq.storage.content.store import MessageStore, open_message_store
 
 #: Approximate size of each published batch, which has at least one line.
 _BATCH_BYTES = 1 << 20

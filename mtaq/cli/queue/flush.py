@@ -9,14 +9,14 @@ import time
 from collections.abc import Sequence
 
 from mtaq.broker.port import Broker
+from mtaq.broker.requeue import DEFAULT_DELAY_REASONS, DELAY_REASONS, RequeueFilter
 from mtaq.cli.helpers import add_command, exit_with_usage_error, make_argument_type
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import run_with_broker
 from mtaq.config import Settings
-from mtaq.deliver.delays.requeue import DEFAULT_DELAY_REASONS, DELAY_REASONS, RequeueFilter
 from mtaq.model.queue_message import ScanCounts
+from mtaq.rules.values import parse_ip, parse_scope_domain, parse_site
 from mtaq.runtime import exits
-from mtaq.state.values import parse_ip, parse_scope_domain, parse_site
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:

@@ -11,12 +11,12 @@ from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.admin.purge import OlderThan, purge_queue
 from mtaq.admin.scan import scan_all
 from mtaq.broker.port import Broker
+from mtaq.broker.requeue import QueuedMail
 from mtaq.cli.helpers import add_command, exit_with_usage_error, get_current_author
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker
 from mtaq.cli.queue.requeue import Selection, add_selection_arguments
 from mtaq.config import Settings
-from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.amqp_headers import REDELIVERED_HEADER, SCAN
 from mtaq.model.queue_message import QueueMessage, ScanCounts, ScannedMessage, copy_for_republish, is_outbox_subqueue
 from mtaq.model.times import utc_now

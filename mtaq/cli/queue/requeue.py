@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 from mtaq.admin.dead_letters import requeue_dead
 from mtaq.broker.port import Broker
+from mtaq.broker.requeue import QueuedMail
 from mtaq.cli.helpers import add_command, exit_with_usage_error, make_argument_type
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import run_with_broker
 from mtaq.config import Settings
-from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.errors import BadMessage
 from mtaq.model.queue_message import ScanCounts, ScannedMessage
 from mtaq.runtime import exits

@@ -21,9 +21,9 @@ from mtaq.cli.terminal import sanitize_text
 from mtaq.config import Settings
 from mtaq.runtime import exits
 from mtaq.runtime.logs import history_directory
+from mtaq.storage.history.files import HistorySearch
+from mtaq.storage.history.lookup import find_traces
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history_files import HistorySearch
-from mtaq.telemetry.lookup import find_traces
 from mtaq.telemetry.query import Query, Term
 from mtaq.telemetry.status_text import format_recipient
 

@@ -1,4 +1,4 @@
-"""The rule commands (``throttle``, ``pause``, ``local`` and so on), generated from ``mtaq.state.rules``.
+"""The rule commands (``throttle``, ``pause``, ``local`` and so on), generated from ``mtaq.rules.types``.
 
 Every rule type has ``add``, ``list`` and ``remove``. Types with rule IDs also have ``show``, and some have ``test``.
 """
@@ -31,12 +31,12 @@ from mtaq.cli.settings import load_or_exit
 from mtaq.model.masking import mask_properties
 from mtaq.model.secret_file import decode_secret
 from mtaq.model.times import utc_now
+from mtaq.rules.rows import to_json
+from mtaq.rules.rule import Argument, Row, Rule, RuleType, declared_arguments, restore_secrets, secret_fields
+from mtaq.rules.rule_set import build_live_rules
+from mtaq.rules.types import RULE_TYPES
+from mtaq.rules.values import MAX_SECRET_LENGTH, parse_secret
 from mtaq.runtime import exits
-from mtaq.state.rows import to_json
-from mtaq.state.rule import Argument, Row, Rule, RuleType, declared_arguments, restore_secrets, secret_fields
-from mtaq.state.rule_set import build_live_rules
-from mtaq.state.rules import RULE_TYPES
-from mtaq.state.values import MAX_SECRET_LENGTH, parse_secret
 
 #: Fields that are never printed.
 _SECRET_FIELDS = frozenset({"pem"})

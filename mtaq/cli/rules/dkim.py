@@ -11,9 +11,9 @@ from mtaq.cli.helpers import add_command, exit_with_usage_error, update_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.rules.command import add_arguments, build_rules, find_rule, list_rules
 from mtaq.model.times import utc_now
+from mtaq.rules.rule import RuleType, declared_arguments
+from mtaq.rules.types.dkim import Algorithm, DkimKey, build_txt_record, format_zone_line, generate, parse_key_fields
 from mtaq.runtime import exits
-from mtaq.state.rule import RuleType, declared_arguments
-from mtaq.state.rules.dkim import Algorithm, DkimKey, build_txt_record, format_zone_line, generate, parse_key_fields
 
 _ALGORITHMS: dict[str, Algorithm] = {"rsa": "rsa-sha256", "ed25519": "ed25519-sha256"}
 

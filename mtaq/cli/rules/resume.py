@@ -10,9 +10,9 @@ from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import add_command, exit_with_usage_error
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.rules.command import add_arguments, build_rules, list_rules, remove_rules
+from mtaq.rules.types import RULE_TYPES
+from mtaq.rules.types.pause import CONDITIONS
 from mtaq.runtime import exits
-from mtaq.state.rules import RULE_TYPES
-from mtaq.state.rules.pause import CONDITIONS
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:

@@ -10,10 +10,10 @@ from mtaq.cli.helpers import add_command, print_rows
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.rules.command import hyphenate_keys
 from mtaq.config.providers import PRESETS_FILE, load_mailbox_providers, load_smarthost_providers
+from mtaq.rules.rule import Row, RuleType
+from mtaq.rules.types.flood import describe_effect, preset_flood_patterns
+from mtaq.rules.types.throttle import Limits
 from mtaq.runtime import exits
-from mtaq.state.rule import Row, RuleType
-from mtaq.state.rules.flood import describe_effect, preset_flood_patterns
-from mtaq.state.rules.throttle import Limits
 
 
 def add_commands(commands: Subparsers[argparse.ArgumentParser], _rule_type: RuleType) -> None:

@@ -10,15 +10,15 @@ import sys
 from mtaq.cli.helpers import add_command, print_rows, read_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import load_or_exit
-from mtaq.cluster.database import DatabaseUnavailable
-from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, ConfigError
 from mtaq.model.times import utc_now
+from mtaq.rules.rule import Row, RuleType
+from mtaq.rules.rule_set import LiveRules, build_live_rules
+from mtaq.rules.types.sender import QuotaStatus, list_quota_status
 from mtaq.runtime import exits
-from mtaq.state.rule import Row, RuleType
-from mtaq.state.rule_set import LiveRules, build_live_rules
-from mtaq.state.rules.sender import QuotaStatus, list_quota_status
+from mtaq.storage.postgresql.database import DatabaseUnavailable
+from mtaq.storage.stores import open_stores
 
 
 def add_commands(commands: Subparsers[argparse.ArgumentParser], rule_type: RuleType) -> None:

@@ -11,9 +11,9 @@ from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import load_or_exit
 from mtaq.config import Settings
 from mtaq.model.errors import ConfigError
+from mtaq.rules.rule import RuleType
+from mtaq.rules.values import parse_ip
 from mtaq.runtime import exits
-from mtaq.state.rule import RuleType
-from mtaq.state.values import parse_ip
 
 
 def add_commands(commands: Subparsers[argparse.ArgumentParser], _rule_type: RuleType) -> None:
@@ -26,7 +26,9 @@ def add_commands(commands: Subparsers[argparse.ArgumentParser], _rule_type: Rule
 
 
 def _run_forget(args: argparse.Namespace) -> int:
-    from mtaq.cluster.database import DatabaseUnavailable  # slow to import, and the other rule commands don't need it
+    from mtaq.storage.postgresql.database import (
+        DatabaseUnavailable,  # slow to import, and the other rule commands don't need it
+    )
 
     settings, ips = load_or_exit(args), list(dict.fromkeys(args.ips))
     try:
@@ -48,7 +50,7 @@ async def _forget(settings: Settings, ips: list[str]) -> list[str]:
     Raises:
         ValueError: One of the IPs still belongs to a running host. Nothing was changed.
     """
-    from mtaq.cluster.stores import open_stores
+    from mtaq.storage.stores import open_stores
 
     async with open_stores(settings) as stores:
         if (owners := stores.open_ip_owners()) is None:

@@ -23,15 +23,15 @@ from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import add_command, make_argument_type, print_removed, print_rows, query_database, update_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.rules.command import add_arguments
-from mtaq.model.table_columns import TableError
 from mtaq.model.times import utc_now
+from mtaq.protocols.tables.columns import TableError
+from mtaq.rules.database import Database
+from mtaq.rules.rule import Row, build_from_arguments, declared_arguments, format_sender
+from mtaq.rules.suppression_file import COLUMN_NAMES, SuppressionFile, export_row
+from mtaq.rules.suppression_store import SuppressionStore
+from mtaq.rules.suppressions import Suppression, declare_removal_arguments
+from mtaq.rules.values import normalize_address, parse_address
 from mtaq.runtime import exits
-from mtaq.state.database import Database
-from mtaq.state.rule import Row, build_from_arguments, declared_arguments, format_sender
-from mtaq.state.suppression_file import COLUMN_NAMES, SuppressionFile, export_row
-from mtaq.state.suppression_store import SuppressionStore
-from mtaq.state.suppressions import Suppression, declare_removal_arguments
-from mtaq.state.values import normalize_address, parse_address
 
 _TIMEOUT_S = 3600.0
 _MAX_ERRORS_SHOWN = 20

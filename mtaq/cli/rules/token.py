@@ -9,9 +9,9 @@ from mtaq.cli.helpers import add_command, update_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.rules.command import add_arguments, build_rules
 from mtaq.model.times import utc_now
+from mtaq.rules.rule import RuleType, declared_arguments
+from mtaq.rules.types.token import ApiToken, hash_token, new_token
 from mtaq.runtime import exits
-from mtaq.state.rule import RuleType, declared_arguments
-from mtaq.state.rules.token import ApiToken, hash_token, new_token
 
 
 def add_commands(commands: Subparsers[argparse.ArgumentParser], rule_type: RuleType) -> None:

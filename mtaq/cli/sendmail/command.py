@@ -34,12 +34,12 @@ from mtaq.cli.sendmail.session import SendOutcome, Submission, format_connection
 from mtaq.cli.sendmail.smtp_mode import proxy_session
 from mtaq.cli.settings import add_settings_arguments
 from mtaq.cli.terminal import print_error
-from mtaq.mime.recipients import extract_recipients
 from mtaq.model.address import Address
 from mtaq.model.errors import RemoteProtocolError
+from mtaq.protocols.mime.recipients import extract_recipients
+from mtaq.protocols.smtp.client_commands import Transaction
+from mtaq.protocols.smtp.dsn import RecipientDsn, encode_xtext, parse_envid, parse_notify, parse_ret
 from mtaq.runtime import exits
-from mtaq.smtp.client_commands import Transaction
-from mtaq.smtp.dsn import RecipientDsn, encode_xtext, parse_envid, parse_notify, parse_ret
 
 NO_USER = 67  # EX_NOUSER
 

@@ -12,15 +12,15 @@ from datetime import datetime
 from email.utils import format_datetime
 from typing import BinaryIO
 
-from mtaq.mime.addresses import ADDRESS_TOKEN, extract_addresses
-from mtaq.mime.edit import edit_headers
-from mtaq.mime.headers import header_end, iter_fields
-from mtaq.mime.recipients import parse_mailboxes
-from mtaq.mime.tidy import find_fields_end, starts_with_known_headers
-from mtaq.mime.words import encode_words
 from mtaq.model.address import Address
 from mtaq.model.text_file import to_utf8
-from mtaq.smtp.grammar import parse_mailbox
+from mtaq.protocols.mime.addresses import ADDRESS_TOKEN, extract_addresses
+from mtaq.protocols.mime.edit import edit_headers
+from mtaq.protocols.mime.headers import header_end, iter_fields
+from mtaq.protocols.mime.recipients import parse_mailboxes
+from mtaq.protocols.mime.tidy import find_fields_end, starts_with_known_headers
+from mtaq.protocols.mime.words import encode_words
+from mtaq.protocols.smtp.grammar import parse_mailbox
 
 _LINE_END = re.compile(rb"\r\n|\r|\n")
 _LONE_DOT = re.compile(rb"(?:\A|(?<=\n))\.\r\n")

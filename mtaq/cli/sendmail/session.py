@@ -21,16 +21,16 @@ from mtaq.model.errors import RemoteProtocolError
 from mtaq.model.reply import Reply
 from mtaq.net.streams import connect_socket
 from mtaq.net.tls import client_context
-from mtaq.smtp.client_commands import (
+from mtaq.protocols.smtp.client_commands import (
     PeerExtensions,
     Transaction,
     build_envelope_commands,
     find_incompatibility,
     parse_extensions,
 )
-from mtaq.smtp.client_reply import ReplyParser, sanitize_text
-from mtaq.smtp.client_session import BLOCK_BYTES, HostReply, is_recipient_limit, is_too_many_recipients
-from mtaq.smtp.data import stuff_dots
+from mtaq.protocols.smtp.client_reply import ReplyParser, sanitize_text
+from mtaq.protocols.smtp.client_session import BLOCK_BYTES, HostReply, is_recipient_limit, is_too_many_recipients
+from mtaq.protocols.smtp.data import stuff_dots
 
 CONNECT_TIMEOUT_S = 30.0
 _CONNECT_RETRY_S = 0.2

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from mtaq.broker.port import Broker
+from mtaq.broker.requeue import QueuedMail
 from mtaq.cli.helpers import read_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import find_custom_queues, run_with_broker
@@ -21,23 +22,22 @@ from mtaq.cli.terminal import sanitize_text
 from mtaq.cli.trace.log_search import list_rotated_files, search
 from mtaq.cli.trace.output import print_traces
 from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
-from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings
-from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.amqp_headers import DEAD_REASON_HEADER, PARKED_UNTIL_HEADER
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import ScannedMessage
 from mtaq.model.times import format_time, utc_now
+from mtaq.protocols.smtp.grammar import parse_mailbox
+from mtaq.rules.suppression_store import SuppressionStore
+from mtaq.rules.values import normalize_address
 from mtaq.runtime import exits
 from mtaq.runtime.logs import history_directory
-from mtaq.smtp.grammar import parse_mailbox
-from mtaq.state.suppression_store import SuppressionStore
-from mtaq.state.values import normalize_address
+from mtaq.storage.history.fields import describe_content, describe_envelope
+from mtaq.storage.history.lookup import find_traces, list_prefilter_strings, select_newest_ids
+from mtaq.storage.history.writer import WRITE_INTERVAL_S
+from mtaq.storage.stores import open_stores
 from mtaq.telemetry.copy_events import get_copy_id
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history import WRITE_INTERVAL_S
-from mtaq.telemetry.history_fields import describe_content, describe_envelope
-from mtaq.telemetry.lookup import find_traces, list_prefilter_strings, select_newest_ids
 from mtaq.telemetry.message_trace import build_traces
 from mtaq.telemetry.query import Query
 from mtaq.telemetry.trace_types import MessageTrace

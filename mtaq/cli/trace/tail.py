@@ -20,8 +20,8 @@ from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
 from mtaq.runtime.logs import history_directory
+from mtaq.storage.history.files import HistoryFollower
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history_files import HistoryFollower
 from mtaq.telemetry.query import Query
 
 POLL_INTERVAL_S = 0.5

@@ -12,8 +12,8 @@ from pydantic import BaseModel, ConfigDict, Field, create_model
 from mtaq.console.api.idempotency import IdempotencyKey, IdempotentRoute, SharedKeyRoute
 from mtaq.console.api.queries import ConsoleDep
 from mtaq.console.schemas import Effect, PurgeEffect
-from mtaq.state.rule import Argument, RuleType, get_rule_arguments
-from mtaq.state.rules import RULE_TYPES
+from mtaq.rules.rule import Argument, RuleType, get_rule_arguments
+from mtaq.rules.types import RULE_TYPES
 
 router = APIRouter(route_class=IdempotentRoute)
 inject_router = APIRouter(route_class=SharedKeyRoute)

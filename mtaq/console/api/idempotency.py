@@ -1,4 +1,4 @@
-"""Route classes that run a POST only once per ``Idempotency-Key``; see ``mtaq.localdb.api_requests``."""
+"""Route classes that run a POST only once per ``Idempotency-Key``; see ``mtaq.storage.api_requests.local``."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import orjson
 from fastapi import Header, Request, Response
 from fastapi.routing import APIRoute
 
-from mtaq.cluster.database import DatabaseUnavailable
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.problems import FieldError
 from mtaq.console.submit import MAX_RECIPIENTS
-from mtaq.localdb.api_requests import RequestStore, StoredResponse
-from mtaq.localdb.group_commit import DiskError
 from mtaq.model.coercion import coerce_address
+from mtaq.storage.api_requests.local import RequestStore, StoredResponse
+from mtaq.storage.postgresql.database import DatabaseUnavailable
+from mtaq.storage.sqlite.group_commit import DiskError
 
 IDEMPOTENCY_HEADER = "Idempotency-Key"
 MAX_KEY_LENGTH = 200

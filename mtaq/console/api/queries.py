@@ -23,8 +23,8 @@ from mtaq.console.schemas import (
     SiteList,
 )
 from mtaq.console.stats.rates import Span
-from mtaq.state.rule import RuleType
-from mtaq.state.rules import RULE_TYPES
+from mtaq.rules.rule import RuleType
+from mtaq.rules.types import RULE_TYPES
 
 router = APIRouter()
 

@@ -22,8 +22,8 @@ from mtaq.console.problems import FieldError
 from mtaq.console.rules.imports import MAX_UPLOAD_BYTES
 from mtaq.console.schemas import Chip, Effect, ImportEffect, SuppressionList
 from mtaq.model.times import utc_now
-from mtaq.state.rule import Argument, build_from_arguments, declared_arguments
-from mtaq.state.suppressions import Suppression, declare_removal_arguments
+from mtaq.rules.rule import Argument, build_from_arguments, declared_arguments
+from mtaq.rules.suppressions import Suppression, declare_removal_arguments
 
 router = APIRouter()
 idempotent_router = APIRouter(route_class=IdempotentRoute)  # imports are idempotent anyway and need no key

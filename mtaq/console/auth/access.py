@@ -28,7 +28,7 @@ from mtaq.console.auth.sessions import SESSION_COOKIE, Sessions
 from mtaq.console.auth.viewer import ANONYMOUS, ROLE_SCOPES, Viewer, expand_scopes, viewer
 from mtaq.console.problems import problem_response
 from mtaq.console.proxy import is_own_url, public_path
-from mtaq.state.rules.token import ApiToken, hash_token
+from mtaq.rules.types.token import ApiToken, hash_token
 
 SECURITY_HEADERS = {
     "Content-Security-Policy": (

@@ -7,7 +7,7 @@ import pwd
 from collections.abc import Sequence
 
 from mtaq.config.logins import AuthBackendConfig, FileAuthConfig, HardcodedAuthConfig, SystemAuthConfig
-from mtaq.smtpauth.users_file import PasswordFileBackend
+from mtaq.receive.auth.users_file import PasswordFileBackend
 
 
 class Credentials:

@@ -17,9 +17,9 @@ from mtaq.console.auth.sessions import SESSION_COOKIE, SESSION_TTL_S, Sessions
 from mtaq.console.problems import problem_response
 from mtaq.console.proxy import get_cookie_options, public_path, safe_redirect_path
 from mtaq.console.standalone_pages import render_standalone_page
-from mtaq.localdb.logins import LoginFailureStore
 from mtaq.model.login import AuthVerdict
-from mtaq.smtpauth.build import build_authenticator
+from mtaq.receive.auth.build import build_authenticator
+from mtaq.storage.logins.local import LoginFailureStore
 from mtaq.telemetry.event_types import (
     LOGIN_ACCEPTED,
     LOGIN_BACK_END_LOST,

@@ -14,15 +14,15 @@ from mtaq.console.auth.viewer import viewer
 from mtaq.console.problems import FieldError
 from mtaq.console.snapshot import ConsoleState
 from mtaq.deliver.intake import build_transaction, parse_envelope
-from mtaq.localdb.quotas import Quota, QuotaCharge, QuotaExceeded, QuotaStore
-from mtaq.mime.headers import iter_fields
-from mtaq.mime.words import decode_header_bytes
 from mtaq.model.errors import BadMessage, BrokerError, ConfigError
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import decode_outbox, encode_outbox
 from mtaq.model.times import utc_now
-from mtaq.state.rule_set import build_live_rules
-from mtaq.state.rules.sender import Account, Permissions, Violation, find_permissions
+from mtaq.protocols.mime.headers import iter_fields
+from mtaq.protocols.mime.words import decode_header_bytes
+from mtaq.rules.rule_set import build_live_rules
+from mtaq.rules.types.sender import Account, Permissions, Violation, find_permissions
+from mtaq.storage.quotas.local import Quota, QuotaCharge, QuotaExceeded, QuotaStore
 from mtaq.templating.render import add_sample_link, render_message
 
 

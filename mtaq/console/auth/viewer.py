@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from mtaq.config.console import ROLES, Role
 from mtaq.console.auth.permissions import Scope
-from mtaq.state.audit_log import Author
+from mtaq.rules.audit_log import Author
 
 ROLE_SCOPES: dict[Role, frozenset[Scope]] = {
     "view": frozenset({"view"}),

@@ -9,16 +9,16 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from urllib.parse import quote
 
+from mtaq.admin.diagnostics.finding import ERROR
+from mtaq.admin.diagnostics.health.assessment import assess, sort_by_severity
+from mtaq.admin.diagnostics.health.observation import Observation, QueueStatus, observe
+from mtaq.admin.diagnostics.health.problem import Problem
 from mtaq.console.health.trends import check_trends
 from mtaq.console.pace import Pace
 from mtaq.console.schemas import Alert, Button, Tone
 from mtaq.console.settings import read_settings_in_force
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.site_names import display_name
-from mtaq.diagnostics.finding import ERROR
-from mtaq.diagnostics.health.assessment import assess, sort_by_severity
-from mtaq.diagnostics.health.observation import Observation, QueueStatus, observe
-from mtaq.diagnostics.health.problem import Problem
 from mtaq.telemetry.events import EventLog
 
 OBSERVE_INTERVAL_S = 2.0

@@ -9,14 +9,14 @@ import asyncio
 from datetime import datetime
 from typing import NamedTuple
 
+from mtaq.admin.diagnostics.dkim_record import DkimState, check_dkim_record
+from mtaq.admin.diagnostics.source_ips import PtrState, check_public_ptr, list_source_ips
 from mtaq.config import Settings
 from mtaq.console.snapshot import ConsoleState
-from mtaq.diagnostics.dkim_record import DkimState, check_dkim_record
-from mtaq.diagnostics.source_ips import PtrState, check_public_ptr, list_source_ips
-from mtaq.dns.resolver import create_resolver
 from mtaq.model.dns import DnsQuery
 from mtaq.model.times import utc_now
-from mtaq.state.rules.dkim import DkimKey
+from mtaq.protocols.dns.resolver import create_resolver
+from mtaq.rules.types.dkim import DkimKey
 
 #: With many records, the interval grows to one second per record.
 RECHECK_INTERVAL_S = 120

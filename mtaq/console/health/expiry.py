@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from collections import deque
 
+from mtaq.admin.diagnostics.certificates import CertificateInfo, read_certificates
 from mtaq.config import Settings
-from mtaq.diagnostics.certificates import CertificateInfo, read_certificates
 
 #: The sampling interval, and how long free-space samples are retained.
 SAMPLE_INTERVAL_S, RETENTION_S = 300.0, 6 * 3600.0

@@ -6,6 +6,10 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
+from mtaq.admin.diagnostics.certificates import CertificateInfo, check_expiry
+from mtaq.admin.diagnostics.dkim_record import DkimState
+from mtaq.admin.diagnostics.finding import Severity
+from mtaq.admin.diagnostics.source_ips import PtrState
 from mtaq.config import Settings
 from mtaq.console.formatting import pluralize, spell_count
 from mtaq.console.health.dns_checks import DnsMonitor
@@ -13,14 +17,10 @@ from mtaq.console.schemas import Chip, Headline, Tone
 from mtaq.console.schemas.identity import AddressList, AddressRow, CertificateRow, KeyRow, SigningStatus
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.traffic import HOUR_S
-from mtaq.diagnostics.certificates import CertificateInfo, check_expiry
-from mtaq.diagnostics.dkim_record import DkimState
-from mtaq.diagnostics.finding import Severity
-from mtaq.diagnostics.source_ips import PtrState
 from mtaq.model.times import utc_now
-from mtaq.state.rules.dkim import DkimKey, build_txt_record, format_zone_line
-from mtaq.state.rules.pool import Pool
-from mtaq.state.rules.warm_up import WarmUp, get_cap_for_day
+from mtaq.rules.types.dkim import DkimKey, build_txt_record, format_zone_line
+from mtaq.rules.types.pool import Pool
+from mtaq.rules.types.warm_up import WarmUp, get_cap_for_day
 
 _DAY_S = 86_400
 

@@ -10,12 +10,12 @@ from pathlib import Path
 from fastapi import APIRouter, Request, Response
 from fastapi.responses import PlainTextResponse
 
+from mtaq.admin.diagnostics.health.metrics import build_gauges
 from mtaq.console.health.alerts import HealthMonitor
 from mtaq.console.health.dashboard import reconcile
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.flow import count_delayed_messages
-from mtaq.diagnostics.health.metrics import build_gauges
-from mtaq.net.run_directory import find_supervisors
+from mtaq.runtime.ipc.run_directory import find_supervisors
 from mtaq.storage import catalogue
 from mtaq.telemetry import metrics
 from mtaq.telemetry.metrics import ComputedGauge

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from mtaq.admin.diagnostics.finding import WARNING
+from mtaq.admin.diagnostics.health.problem import Problem, count_messages
 from mtaq.console.formatting import format_duration, format_percent, pluralize
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.site_names import display_name
-from mtaq.diagnostics.finding import WARNING
-from mtaq.diagnostics.health.problem import Problem, count_messages
 
 #: A site's deferral and failure rates are checked only with this many attempts in the window.
 MIN_ATTEMPTS, WINDOW_S = 100, 300

@@ -25,12 +25,12 @@ from mtaq.console.queues.actions import flush, require_broker
 from mtaq.console.schemas import Chip, Effect, MessageRow
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now
-from mtaq.state.blocking import run_in_thread
-from mtaq.state.database import open_database
-from mtaq.state.rule import build_from_arguments, declared_arguments
-from mtaq.state.suppression_store import SuppressionStore
-from mtaq.state.suppressions import Suppression
-from mtaq.state.values import normalize_address, parse_address
+from mtaq.rules.blocking import run_in_thread
+from mtaq.rules.database import open_database
+from mtaq.rules.rule import build_from_arguments, declared_arguments
+from mtaq.rules.suppression_store import SuppressionStore
+from mtaq.rules.suppressions import Suppression
+from mtaq.rules.values import normalize_address, parse_address
 
 QUERY_TIMEOUT_S = 10.0
 

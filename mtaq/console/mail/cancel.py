@@ -18,7 +18,7 @@ from mtaq.console.schemas import Chip
 from mtaq.console.schemas.mail import CancelEffect, CancelResult
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now
-from mtaq.telemetry.pending import IN_FLIGHT_PERIOD, PendingMessage
+from mtaq.storage.history.pending import IN_FLIGHT_PERIOD, PendingMessage
 
 _COLUMNS = ("id", "recipient", "copy_id", "at", "cause", "noted", "queue", "is_cancelled", "subject")
 #: The wait for the index after the first messages have been cancelled, when there is no hurry.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from mtaq.telemetry.history_files import read_timestamp
+from mtaq.storage.history.files import read_timestamp
 
 CHUNK_BYTES = 1 << 18
 #: Enough of a line to contain its timestamp.

@@ -14,20 +14,20 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from mtaq.admin.history import record_events
+from mtaq.broker.requeue import QueuedMail
 from mtaq.broker.setup import get_script_queue_names, inspect_script_queues
 from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.queues.monitor import total_depth
 from mtaq.console.snapshot import ConsoleState
-from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.amqp_headers import DEAD_QUEUE_HEADER, DEAD_REASON_HEADER
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import RESULT_TYPE, ScannedMessage
 from mtaq.model.times import utc_now
+from mtaq.runtime.tasks import BackgroundTasks
+from mtaq.storage.history.fields import describe_envelope
+from mtaq.storage.history.pending import IN_FLIGHT_PERIOD
 from mtaq.telemetry.event_types import MESSAGE_CONSUMED, MESSAGE_MISSING, OUTBOX_DEAD, Event
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history_fields import describe_envelope
-from mtaq.telemetry.pending import IN_FLIGHT_PERIOD
-from mtaq.telemetry.tasks import BackgroundTasks
 
 CHECK_INTERVAL_S = 3.0
 #: Time for delivery to log a message that a script has passed on, and for RabbitMQ's counts, which lag by 5 s.

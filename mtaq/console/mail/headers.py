@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from email.parser import HeaderParser
 from typing import Any
 
+from mtaq.broker.requeue import REPUBLISH_HEADERS, QueuedMail
 from mtaq.broker.setup import get_script_queue_names
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.mail.queries import MessageQueries
@@ -15,10 +16,9 @@ from mtaq.console.problems import FieldError
 from mtaq.console.queues.actions import require_broker
 from mtaq.console.schemas.mail import MessageHeader, MessageHeaders, MessageRow
 from mtaq.console.snapshot import ConsoleState
-from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS, QueuedMail
-from mtaq.mime.words import decode_words
 from mtaq.model.queue_message import ScannedMessage
-from mtaq.telemetry.history_fields import read_header_section
+from mtaq.protocols.mime.words import decode_words
+from mtaq.storage.history.fields import read_header_section
 
 #: How many messages of a queue are searched.
 MAX_SCANNED_MESSAGES = 20_000

@@ -20,8 +20,8 @@ from mtaq.console.mail.digest import MailDigest, build_digest
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import to_unix_time
 from mtaq.console.stats.replies import ReplyStats
-from mtaq.localdb.history import HistoryExchange
-from mtaq.telemetry.history_files import list_history_files, parse_line
+from mtaq.storage.history.files import list_history_files, parse_line
+from mtaq.storage.history.local import HistoryExchange
 
 READ_INTERVAL_S = 1.0
 _CATCH_UP_POLL_S = 0.01

@@ -16,8 +16,8 @@ import orjson
 
 from mtaq.console.mail.indexing import ROWS_PER_SECOND, Indexer
 from mtaq.console.stats import report_counts, site_hours
-from mtaq.localdb.temp_files import choose_temp_store
 from mtaq.storage import catalogue
+from mtaq.storage.sqlite.temp_files import choose_temp_store
 from mtaq.telemetry.query import fold_case
 
 #: Evict at least this much at once, so that eviction is rare.

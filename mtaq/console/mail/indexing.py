@@ -16,8 +16,8 @@ from operator import itemgetter
 from typing import Any
 
 from mtaq.console.stats import report_counts, site_hours
+from mtaq.storage.history.pending import SYNTHETIC_ID_PREFIX, is_injected_for_script, is_recovered_result
 from mtaq.telemetry.event_order import EVENT_STAGES, MAX_CLOCK_SKEW, MessageProgress, Stage
-from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX, is_injected_for_script, is_recovered_result
 from mtaq.telemetry.query import fold_case, split_recipients
 from mtaq.telemetry.status_text import failure_cause
 

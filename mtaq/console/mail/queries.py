@@ -24,7 +24,7 @@ from mtaq.console.mail.visibility import find_by_id, find_by_transaction_id
 from mtaq.console.schemas import MessageList, MessageRow, TraceDetails
 from mtaq.limits.deadlines import scale_deadline
 from mtaq.model.times import utc_now
-from mtaq.state.blocking import run_in_thread
+from mtaq.rules.blocking import run_in_thread
 from mtaq.storage import catalogue
 from mtaq.telemetry.query import parse_query
 from mtaq.telemetry.trace_types import TraceStep

@@ -16,10 +16,10 @@ from mtaq.console.mail.status import build_message_row, get_last_change_time
 from mtaq.console.mail.visibility import find_visible_message, is_limited_to_own_mail
 from mtaq.console.schemas import Headline, TimeSpan, Tone, TraceDetails, TraceRow, Transcript, TranscriptLine
 from mtaq.feedback.tokens import mask_return_paths
-from mtaq.telemetry.history_files import HistorySearch
-from mtaq.telemetry.lookup import find_unverified_links
+from mtaq.storage.history.files import HistorySearch
+from mtaq.storage.history.lookup import find_unverified_links
+from mtaq.storage.history.pending import SYNTHETIC_ID_PREFIX
 from mtaq.telemetry.message_trace import build_traces, get_transaction_id
-from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX
 from mtaq.telemetry.trace_types import MessageTrace, TraceStep
 
 #: Results and bounces are logged within this time after a message's last attempt.

@@ -13,8 +13,8 @@ from mtaq.console.auth.access import SECURITY_HEADERS
 from mtaq.console.formatting import sanitize_text
 from mtaq.console.mail.headers import parse_headers
 from mtaq.console.pages.view import render_page
-from mtaq.mime.body import Body
-from mtaq.mime.headers import MAX_HEADER_BYTES, header_end
+from mtaq.protocols.mime.body import Body
+from mtaq.protocols.mime.headers import MAX_HEADER_BYTES, header_end
 
 router = APIRouter()
 

@@ -18,8 +18,8 @@ from mtaq.console.problems import FieldError
 from mtaq.console.schemas import RuleRow
 from mtaq.model.ip import is_ip
 from mtaq.model.masking import MASK, mask_properties
-from mtaq.state.rule import Argument, RuleTestCommand, RuleType, get_rule_arguments, secret_fields
-from mtaq.state.values import parse_property
+from mtaq.rules.rule import Argument, RuleTestCommand, RuleType, get_rule_arguments, secret_fields
+from mtaq.rules.values import parse_property
 
 _SCOPE_FIELDS = {"from": ("source", "pool"), "to": ("domain", "site")}
 """The form fields that set one of two arguments, such as ``from`` for either a source IP or a pool."""

@@ -30,9 +30,9 @@ from mtaq.console.rules.nouns import get_rule_noun
 from mtaq.console.schemas import Chip, RuleList, RuleRow
 from mtaq.model.masking import MASK
 from mtaq.model.times import utc_now
-from mtaq.state.rule import RuleType, get_rule_arguments, secret_fields
-from mtaq.state.rules import RULE_TYPES
-from mtaq.state.store import TooManyRules
+from mtaq.rules.rule import RuleType, get_rule_arguments, secret_fields
+from mtaq.rules.store import TooManyRules
+from mtaq.rules.types import RULE_TYPES
 
 router = APIRouter()
 

@@ -15,10 +15,10 @@ from mtaq.console.pages.view import link, render_page
 from mtaq.console.problems import FieldError
 from mtaq.console.schemas import Headline
 from mtaq.model.times import utc_now
-from mtaq.state.rule import get_rule_arguments
-from mtaq.state.rules import RULE_TYPES
-from mtaq.state.rules.dkim import Algorithm, generate, parse_key_fields
-from mtaq.state.rules.token import SCOPES
+from mtaq.rules.rule import get_rule_arguments
+from mtaq.rules.types import RULE_TYPES
+from mtaq.rules.types.dkim import Algorithm, generate, parse_key_fields
+from mtaq.rules.types.token import SCOPES
 
 router = APIRouter()
 

@@ -19,8 +19,8 @@ from mtaq.console.problems import FieldError
 from mtaq.console.rules.imports import MAX_UPLOAD_BYTES, SuppressionImport
 from mtaq.console.schemas import Headline, ImportEffect
 from mtaq.model.times import utc_now
-from mtaq.state.rule import build_from_arguments, declared_arguments
-from mtaq.state.suppressions import Suppression
+from mtaq.rules.rule import build_from_arguments, declared_arguments
+from mtaq.rules.suppressions import Suppression
 
 router = APIRouter()
 

@@ -17,7 +17,7 @@ from mtaq.console.rules.editing import build_rule
 from mtaq.console.schemas import Effect, RuleRow
 from mtaq.console.stats.rates import Span
 from mtaq.console.stats.site_order import SiteOrder
-from mtaq.state.rules import RULE_TYPES
+from mtaq.rules.types import RULE_TYPES
 
 router = APIRouter()
 

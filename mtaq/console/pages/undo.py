@@ -12,8 +12,8 @@ from fastapi import APIRouter, Request
 from fastapi.responses import RedirectResponse
 
 from mtaq.console.proxy import get_referring_path, public_path
-from mtaq.state.database import StateUnavailable
-from mtaq.state.rule import Rule
+from mtaq.rules.database import StateUnavailable
+from mtaq.rules.rule import Rule
 
 router = APIRouter()
 

@@ -6,11 +6,11 @@ import shlex
 
 from mtaq.admin.dead_letters import requeue_dead
 from mtaq.admin.flush import flush_deferred
+from mtaq.broker.requeue import RequeueFilter
 from mtaq.console.formatting import spell_count
 from mtaq.console.problems import FieldError
 from mtaq.console.schemas import Chip, Effect
 from mtaq.console.snapshot import ConsoleState
-from mtaq.deliver.delays.requeue import RequeueFilter
 from mtaq.model.amqp_headers import DEAD_REASON_HEADER
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import BrokerState, ScannedMessage

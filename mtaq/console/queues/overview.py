@@ -6,6 +6,7 @@ from collections import Counter
 from datetime import UTC, datetime
 from typing import Literal
 
+from mtaq.admin.diagnostics.health.scripts import MAX_INBOX_AGE_S
 from mtaq.console.formatting import pluralize, spell_count
 from mtaq.console.mail.digest import HOLD_CAUSES
 from mtaq.console.queues.monitor import total_depth
@@ -19,7 +20,6 @@ from mtaq.console.stats.flow import (
     get_oldest_age_s,
 )
 from mtaq.console.stats.site_names import display_name
-from mtaq.diagnostics.health.scripts import MAX_INBOX_AGE_S
 from mtaq.model.amqp_headers import DEAD_REASON_HEADER
 from mtaq.model.queue_message import QueueDepth, ScannedMessage, is_outbox_subqueue
 

@@ -13,11 +13,11 @@ from typing import Any
 import orjson
 
 from mtaq.admin.peek import preview_message, read_stored_bodies, redact_properties
+from mtaq.broker.requeue import QueuedMail
 from mtaq.console.formatting import pluralize, spell_count
 from mtaq.console.queues.actions import require_broker
 from mtaq.console.schemas import Headline, QueuedMessage, QueueMessages
 from mtaq.console.snapshot import ConsoleState
-from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.queue_message import QueueDepth, ScannedMessage
 
 #: Display limits for the body and the JSON of a message.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 
 from mtaq.admin.purge import OlderThan, purge_queue
+from mtaq.broker.requeue import QueuedMail
 from mtaq.config import Settings
 from mtaq.console.auth.viewer import get_current_author, viewer
 from mtaq.console.formatting import spell_count
@@ -12,7 +13,6 @@ from mtaq.console.problems import FieldError
 from mtaq.console.queues.actions import require_broker
 from mtaq.console.schemas import Chip, PurgeEffect
 from mtaq.console.snapshot import ConsoleState
-from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.queue_message import ScannedMessage
 from mtaq.model.times import utc_now
 

@@ -10,8 +10,8 @@ from mtaq.console.auth.viewer import get_current_author
 from mtaq.console.formatting import pluralize
 from mtaq.console.rules.nouns import get_rule_noun
 from mtaq.console.schemas import ChangeList, ChangeRow, Chip, Effect, Headline
-from mtaq.state.audit_log import AuditRecord
-from mtaq.state.database import Database, StateUnavailable, run_with_database
+from mtaq.rules.audit_log import AuditRecord
+from mtaq.rules.database import Database, StateUnavailable, run_with_database
 
 T = TypeVar("T")
 E = TypeVar("E", bound=Effect)

@@ -1,4 +1,4 @@
-"""List, change and test rules of any type. New types in ``mtaq.state.rules`` need no code here."""
+"""List, change and test rules of any type. New types in ``mtaq.rules.types`` need no code here."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from mtaq.console.rules.nouns import get_rule_noun
 from mtaq.console.schemas import Headline, RuleField, RuleList, RuleRow
 from mtaq.model.masking import mask_properties
 from mtaq.model.times import utc_now
-from mtaq.state.database import Database, Versions, run_with_database
-from mtaq.state.rows import to_json
-from mtaq.state.rule import Argument, Row, Rule, RuleType, get_rule_arguments, restore_secrets
-from mtaq.state.rule_set import build_live_rules
-from mtaq.state.rules import RULE_TYPES
-from mtaq.state.rules.dkim import generate, parse_key_fields
-from mtaq.state.scopes import DeliveryPath
+from mtaq.rules.database import Database, Versions, run_with_database
+from mtaq.rules.rows import to_json
+from mtaq.rules.rule import Argument, Row, Rule, RuleType, get_rule_arguments, restore_secrets
+from mtaq.rules.rule_set import build_live_rules
+from mtaq.rules.scopes import DeliveryPath
+from mtaq.rules.types import RULE_TYPES
+from mtaq.rules.types.dkim import generate, parse_key_fields
 
 T = TypeVar("T")
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+from mtaq.admin.diagnostics.health.backlog import describe_pause
+from mtaq.broker.requeue import matches_site
 from mtaq.console.formatting import pluralize
 from mtaq.console.schemas import Chip
 from mtaq.console.snapshot import ConsoleState
-from mtaq.deliver.delays.requeue import matches_site
-from mtaq.diagnostics.health.backlog import describe_pause
-from mtaq.state.rule import Rule, RuleType
-from mtaq.state.rules.pause import Pause
-from mtaq.state.scopes import Scope
+from mtaq.rules.rule import Rule, RuleType
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.pause import Pause
 
 #: Rule changes reach all processes within this time.
 PROPAGATION_DELAY_S = 2

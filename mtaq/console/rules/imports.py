@@ -19,11 +19,11 @@ from mtaq.console.formatting import spell_count
 from mtaq.console.problems import FieldError
 from mtaq.console.rules.suppressions import SuppressionService
 from mtaq.console.schemas import Chip, ImportEffect, InvalidLine
-from mtaq.model.table_columns import TableError
 from mtaq.model.times import utc_now
-from mtaq.state.suppression_file import COLUMN_NAMES, SuppressionFile, export_row
-from mtaq.state.suppression_store import SuppressionStore
-from mtaq.state.suppressions import Suppression
+from mtaq.protocols.tables.columns import TableError
+from mtaq.rules.suppression_file import COLUMN_NAMES, SuppressionFile, export_row
+from mtaq.rules.suppression_store import SuppressionStore
+from mtaq.rules.suppressions import Suppression
 
 IMPORT_TIMEOUT_S = 1800.0
 MAX_UPLOAD_BYTES = 1 << 30

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mtaq.state.rules import RULE_TYPES
+from mtaq.rules.types import RULE_TYPES
 
 #: The types that have no ``singular_name``. Suppressions are not a rule type, but appear in the audit log.
 _RULE_TYPE_NOUNS = {

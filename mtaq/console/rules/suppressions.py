@@ -14,12 +14,12 @@ from mtaq.console.formatting import spell_count
 from mtaq.console.problems import FieldError
 from mtaq.console.schemas import Headline, SuppressionList, SuppressionRow
 from mtaq.model.times import utc_now
-from mtaq.state.blocking import run_in_thread
-from mtaq.state.database import open_database
-from mtaq.state.rule import format_sender
-from mtaq.state.suppression_store import SuppressionStore
-from mtaq.state.suppressions import Suppression
-from mtaq.state.values import normalize_address, parse_address
+from mtaq.rules.blocking import run_in_thread
+from mtaq.rules.database import open_database
+from mtaq.rules.rule import format_sender
+from mtaq.rules.suppression_store import SuppressionStore
+from mtaq.rules.suppressions import Suppression
+from mtaq.rules.values import normalize_address, parse_address
 
 T = TypeVar("T")
 

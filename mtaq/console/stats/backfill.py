@@ -16,12 +16,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from mtaq.cluster.history import SETTLE_S
 from mtaq.console.stats.replies import ReplyStats
 from mtaq.console.stats.traffic import HOUR_S, TrafficStats
-from mtaq.localdb.history import HistoryExchange
-from mtaq.net.frames import Frame
-from mtaq.state.blocking import start_in_thread
+from mtaq.rules.blocking import start_in_thread
+from mtaq.runtime.ipc.frames import Frame
+from mtaq.storage.history.files import get_process_name, is_copy, list_history_files, parse_line, seek_to_time
+from mtaq.storage.history.local import HistoryExchange
+from mtaq.storage.history.shared import SETTLE_S
+from mtaq.storage.history.writer import file_start_time
 from mtaq.telemetry.event_types import (
     DELIVERY_DEFERRED,
     DELIVERY_DELIVERED,
@@ -30,8 +32,6 @@ from mtaq.telemetry.event_types import (
     MESSAGE_ACCEPTED,
 )
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history import file_start_time
-from mtaq.telemetry.history_files import get_process_name, is_copy, list_history_files, parse_line, seek_to_time
 from mtaq.telemetry.tally import ATTEMPT_EVENTS, Tally
 
 #: Processes write their history within this time.

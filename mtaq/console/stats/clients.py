@@ -13,9 +13,9 @@ from mtaq.console.schemas import Headline
 from mtaq.console.schemas.clients import ClientList, OpenSession, RejectedClient
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now
-from mtaq.net.control_socket import send_control_request
-from mtaq.net.run_directory import find_supervisors
-from mtaq.state.rules.block import Block, BlockList
+from mtaq.rules.types.block import Block, BlockList
+from mtaq.runtime.ipc.control_socket import send_control_request
+from mtaq.runtime.ipc.run_directory import find_supervisors
 
 #: Maximum rows in each list.
 MAX_ROWS = 200

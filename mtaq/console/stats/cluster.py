@@ -1,8 +1,8 @@
 """Share statistics between the consoles of instances that use the same broker.
 
 Counter frames are broadcast once a second, on an exchange named after ``cluster-exchange``. With a PostgreSQL database,
-each supervisor does that; see ``mtaq.cluster.stats``. Otherwise the consoles do, so an instance is only visible if it
-runs one. Lost frames are not retransmitted.
+each supervisor does that; see ``mtaq.broker.stats_relay``. Otherwise the consoles do, so an instance is only visible if
+it runs one. Lost frames are not retransmitted.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from collections.abc import Callable
 import orjson
 
 from mtaq.broker.port import Broker
-from mtaq.cluster.stats import BROADCAST_INTERVAL_S, broadcast_frames, stats_exchange
+from mtaq.broker.stats_relay import BROADCAST_INTERVAL_S, broadcast_frames, stats_exchange
 from mtaq.config import Settings
 from mtaq.model.queue_message import BrokerState
-from mtaq.net.frames import Frame
+from mtaq.runtime.ipc.frames import Frame
 
 #: Frames without events only show that a process is alive, so they are sent less often, within ``SILENT_AFTER_S``.
 IDLE_BROADCAST_INTERVAL_S = 2.5

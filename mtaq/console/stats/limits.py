@@ -11,12 +11,12 @@ from mtaq.config import Settings
 from mtaq.console.schemas import LimitUse
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.limiter import limit_wait_s, recent_usage
-from mtaq.localdb.limit_usage import LimitUsage
-from mtaq.net.slots import SLOTS_FILE, open_slots
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.throttle import Limit, Throttle, compute_limits
-from mtaq.state.rules.warm_up import daily_cap
-from mtaq.state.scopes import DeliveryPath
+from mtaq.limits.slots import SLOTS_FILE, open_slots
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.scopes import DeliveryPath
+from mtaq.rules.types.throttle import Limit, Throttle, compute_limits
+from mtaq.rules.types.warm_up import daily_cap
+from mtaq.storage.limit_shares.usage import LimitUsage
 
 LIMIT_LABELS = {
     "connections": "Connections",

@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
+from mtaq.admin.diagnostics.health.backlog import describe_pause
+from mtaq.broker.requeue import matches_site
 from mtaq.console.schemas import Mark
 from mtaq.console.stats.site_names import display_name
-from mtaq.deliver.delays.requeue import matches_site
-from mtaq.diagnostics.health.backlog import describe_pause
-from mtaq.state.rule import Rule
-from mtaq.state.rules.pause import Pause
-from mtaq.state.scopes import Scope
+from mtaq.rules.rule import Rule
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.pause import Pause
 
 DAY_S = 86_400
 MAX_EVENTS = 300

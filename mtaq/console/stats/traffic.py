@@ -13,8 +13,8 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from mtaq.console.stats.rejections import RejectionTracker
 from mtaq.console.stats.rings import TimeSeriesCounters
 from mtaq.console.stats.timeline import Timeline
-from mtaq.net.frames import Frame
-from mtaq.net.run_directory import SUPERVISOR_NAME
+from mtaq.runtime.ipc.frames import Frame
+from mtaq.runtime.ipc.run_directory import SUPERVISOR_NAME
 from mtaq.telemetry.tally import REJECTION_EVENTS
 
 K = TypeVar("K")

@@ -17,13 +17,13 @@ from datetime import datetime
 from pathlib import Path
 
 from mtaq.broker.port import Broker
+from mtaq.broker.requeue import REPUBLISH_HEADERS
 from mtaq.deliver.delays.release import RELEASING_RULE_TYPES, ReleasePolicy
-from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS
-from mtaq.localdb.file_locks import open_private
+from mtaq.limits.counters import uptime_s
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import ScanCounts
-from mtaq.net.counters import uptime_s
 from mtaq.storage import catalogue
+from mtaq.storage.sqlite.file_locks import open_private
 from mtaq.telemetry.event_types import DELIVERY_NOT_SWEPT, DELIVERY_SWEPT
 from mtaq.telemetry.events import EventLog
 

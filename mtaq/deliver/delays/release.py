@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from typing import Any
 
+from mtaq.broker.requeue import QueuedMail, mark_for_requeue
 from mtaq.deliver.attempt_result import HostFailure
 from mtaq.deliver.cancellation import Candidate, find_cancellation
-from mtaq.deliver.delays.requeue import QueuedMail, mark_for_requeue
 from mtaq.deliver.intake import parse_envelope
 from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.routing.limits import possible_limits
@@ -24,13 +24,13 @@ from mtaq.model.amqp_headers import RESERVATION_HEADER, ROUTE_HEADER
 from mtaq.model.errors import BadMessage
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.queue_message import QueueMessage, ScannedMessage
-from mtaq.state.cancellations import CANCELLATIONS
-from mtaq.state.rule import Rule
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.pause import Pause
-from mtaq.state.rules.throttle import NO_LIMITS, Throttle
-from mtaq.state.rules.warm_up import WarmUp, daily_cap
-from mtaq.state.scopes import DeliveryPath
+from mtaq.rules.cancellations import CANCELLATIONS
+from mtaq.rules.rule import Rule
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.scopes import DeliveryPath
+from mtaq.rules.types.pause import Pause
+from mtaq.rules.types.throttle import NO_LIMITS, Throttle
+from mtaq.rules.types.warm_up import WarmUp, daily_cap
 
 #: Rule types whose changes can release parked mail.
 RELEASING_RULE_TYPES = frozenset({"throttles", "pauses", "warm_ups"})

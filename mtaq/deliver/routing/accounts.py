@@ -25,18 +25,18 @@ from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.routing.oauth2 import TokenError, TokenSource
 from mtaq.deliver.routing.router import Route, Router, Target, build_smarthost_route
 from mtaq.deliver.senders import is_trusted
+from mtaq.limits.counters import uptime_s
 from mtaq.limits.lru import lru_put
 from mtaq.model.message import OutboxMessage
-from mtaq.net.counters import uptime_s
-from mtaq.smtp.client_commands import Transaction
-from mtaq.state.refresh_tokens import RefreshTokenStore
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.flood import find_flood_pattern
-from mtaq.state.rules.pause import Pause
-from mtaq.state.rules.response import find_response_pattern
-from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule
-from mtaq.state.scopes import DeliveryPath, Scope
-from mtaq.state.values import expiry_after, parse_reason
+from mtaq.protocols.smtp.client_commands import Transaction
+from mtaq.rules.refresh_tokens import RefreshTokenStore
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.scopes import DeliveryPath, Scope
+from mtaq.rules.types.flood import find_flood_pattern
+from mtaq.rules.types.pause import Pause
+from mtaq.rules.types.response import find_response_pattern
+from mtaq.rules.types.route import DEFAULT_ROUTE, RouteRule
+from mtaq.rules.values import expiry_after, parse_reason
 from mtaq.telemetry.event_types import (
     DELIVERY_PLAINTEXT_AUTH,
     DELIVERY_ROUTE_PAUSED,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from base64 import b64encode
 from dataclasses import dataclass, field
 
-from mtaq.smtp.client_commands import encode_xoauth2
+from mtaq.protocols.smtp.client_commands import encode_xoauth2
 
 #: This many consecutive characters of a secret count as a leak.
 MIN_LEAK_CHARS = 8

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from mtaq.model.ip import parse_unmapped_ip
 from mtaq.model.message import OutboxMessage
-from mtaq.state.rules.pool import Pool, PoolMember
+from mtaq.rules.types.pool import Pool, PoolMember
 
 
 @dataclass(frozen=True, slots=True)

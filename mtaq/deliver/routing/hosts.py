@@ -15,16 +15,16 @@ from collections.abc import Callable
 
 from mtaq.broker.port import Broker, Consumer
 from mtaq.broker.setup import POST_DECLARE_DELAY_S
-from mtaq.cluster.database import DatabaseUnavailable
-from mtaq.cluster.ip_owners import IpOwners, IpSet, Ownership, choose_number, read_host_id
-from mtaq.cluster.lease import Lease
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TopologyMismatch
 from mtaq.model.queue_message import BrokerState, QueueDelivery, QueueDepth, QueueSpec, host_queue, urgent_queue
 from mtaq.net.addresses import can_bind, local_networks
+from mtaq.runtime.tasks import BackgroundTasks
+from mtaq.storage.postgresql.database import DatabaseUnavailable
+from mtaq.storage.postgresql.ip_owners import IpOwners, IpSet, Ownership, choose_number, read_host_id
+from mtaq.storage.postgresql.lease import Lease
 from mtaq.telemetry.event_types import DELIVERY_NO_HOST_QUEUE
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.tasks import BackgroundTasks
 
 POLL_S = 1.0
 #: Before mail waits or fails for lack of an owner, information older than this is read again.

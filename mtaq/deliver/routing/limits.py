@@ -7,16 +7,16 @@ from functools import lru_cache
 from mtaq.config import DeliverOptions
 from mtaq.config.providers import load_smarthost_providers
 from mtaq.deliver.routing.router import Route, build_smarthost_route
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.route import RouteRule, default_route
-from mtaq.state.rules.throttle import (
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.scopes import DeliveryPath
+from mtaq.rules.types.route import RouteRule, default_route
+from mtaq.rules.types.throttle import (
     EffectiveLimits,
     PresetThrottle,
     build_preset,
     compute_limits_with_preset,
     mailbox_preset,
 )
-from mtaq.state.scopes import DeliveryPath
 
 _DEFAULT_OPTIONS = DeliverOptions()
 

@@ -12,7 +12,7 @@ import types
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, TypeVar, cast
 
-from mtaq.deliver.delays.parking import ParkingState, Postponed
+from mtaq.model.parking import ParkingState, Postponed
 
 T = TypeVar("T")
 

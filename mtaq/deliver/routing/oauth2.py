@@ -20,7 +20,7 @@ from mtaq.deliver.routing.refresh_token import RefreshToken
 from mtaq.model.errors import MtaqError
 from mtaq.model.secret_file import decode_secret
 from mtaq.net import http
-from mtaq.state.refresh_tokens import RefreshTokenStore
+from mtaq.rules.refresh_tokens import RefreshTokenStore
 
 REQUEST_TIMEOUT_S = 20.0
 #: After a failed request, the endpoint is left alone for this long.

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 
 from mtaq.config.smarthost import OAuth2Login
-from mtaq.state.blocking import run_in_thread
-from mtaq.state.database import StateUnavailable
-from mtaq.state.refresh_tokens import RefreshTokenStore
+from mtaq.rules.blocking import run_in_thread
+from mtaq.rules.database import StateUnavailable
+from mtaq.rules.refresh_tokens import RefreshTokenStore
 
 DATABASE_TIMEOUT_S = 10.0
 #: How often to check whether another process has finished with the token.

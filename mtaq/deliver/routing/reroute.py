@@ -15,7 +15,6 @@ from datetime import datetime
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.category import is_ip_blocked
 from mtaq.deliver.connector import is_source_unusable
-from mtaq.deliver.delays.parking import ParkingState, Postponed, parse_parking_headers
 from mtaq.deliver.routing.hosts import ClusterHosts
 from mtaq.model.amqp_headers import (
     BLOCKED_HEADER,
@@ -29,6 +28,7 @@ from mtaq.model.amqp_headers import (
     HeaderDict,
     Headers,
 )
+from mtaq.model.parking import ParkingState, Postponed, parse_parking_headers
 from mtaq.model.queue_message import URGENT_PRIORITY, host_queue, urgent_queue
 
 #: Mail without an owner waits for a quarter of its age, within these bounds. A returning owner releases it earlier.

@@ -20,16 +20,16 @@ from mtaq.config.smarthost import LoginSettings, OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.routing.credentials import SmarthostCredentials
-from mtaq.dns.resolver import Resolver
 from mtaq.model.address import Address
 from mtaq.model.dns import MxHost
 from mtaq.model.errors import NoSuchDomain, OutOfFiles, ResolverTimeout
 from mtaq.model.message import OutboxMessage, Smarthost
 from mtaq.model.times import utc_now
-from mtaq.smtp.grammar import to_a_label_domain
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.dns_override import DnsOverride, dns_override
-from mtaq.state.rules.route import (
+from mtaq.protocols.dns.resolver import Resolver
+from mtaq.protocols.smtp.grammar import to_a_label_domain
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.types.dns_override import DnsOverride, dns_override
+from mtaq.rules.types.route import (
     DEFAULT_LMTP_PORT,
     DEFAULT_ROUTE,
     LMTP_SITE_PREFIX,
@@ -38,7 +38,7 @@ from mtaq.state.rules.route import (
     find_route,
     match_route,
 )
-from mtaq.state.values import normalize_address, parse_host
+from mtaq.rules.values import normalize_address, parse_host
 
 #: Maximum MX hosts considered per domain.
 MAX_HOSTS = 20

@@ -7,12 +7,12 @@ from dataclasses import replace
 
 from mtaq.config.providers import load_smarthost_providers
 from mtaq.deliver.routing.router import Route
-from mtaq.mime.headers import header_end, unfold
-from mtaq.mime.recipients import parse_mailboxes
-from mtaq.smtp.client_commands import Transaction
-from mtaq.smtp.dsn import RecipientDsn
-from mtaq.smtp.grammar import parse_mailbox, to_a_label_domain
-from mtaq.state.rules.route import RouteRule
+from mtaq.protocols.mime.headers import header_end, unfold
+from mtaq.protocols.mime.recipients import parse_mailboxes
+from mtaq.protocols.smtp.client_commands import Transaction
+from mtaq.protocols.smtp.dsn import RecipientDsn
+from mtaq.protocols.smtp.grammar import parse_mailbox, to_a_label_domain
+from mtaq.rules.types.route import RouteRule
 
 _HEADER_VALUE_PATTERN = rb"[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)"
 _FROM, _SENDER, _REPLY_TO = (

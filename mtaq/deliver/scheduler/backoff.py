@@ -20,8 +20,8 @@ from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.category import blames_sender, failure_category, failure_scope
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.ready import ReadyQueue
+from mtaq.limits.slots import ConnectionSlots
 from mtaq.model.message import OutboxMessage
-from mtaq.net.slots import ConnectionSlots
 from mtaq.telemetry.metrics import counter
 
 Overload = Literal["concurrency", "rate"]

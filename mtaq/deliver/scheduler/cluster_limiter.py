@@ -1,7 +1,7 @@
 """Rate and connection limiters for a cluster, where each instance gets a share of every limit.
 
 The two factories are the only code in the scheduler that asks whether there is a cluster.
-Waits may be ``math.inf``; see ``mtaq.cluster.shares.local``.
+Waits may be ``math.inf``; see ``mtaq.storage.limit_shares.local``.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from mtaq.cluster.shares.limit import SharedLimit, connection_limit, daily_limit, rate_limit
-from mtaq.cluster.shares.local import LocalShares
 from mtaq.config import DeliverOptions
 from mtaq.deliver.scheduler.connection_limiter import CLAIM_RETRY_S, TIME_SLICE_S, ConnectionLimiter, LimitedGroup
 from mtaq.deliver.scheduler.counters import MINUTE_S, DeliveryCounters
 from mtaq.deliver.scheduler.limiter import PathLimiter, is_active, make_rate_key
-from mtaq.net.slots import ConnectionSlots
-from mtaq.state.rules.throttle import EffectiveLimits, Limit
-from mtaq.state.rules.warm_up import DailyCap
+from mtaq.limits.slots import ConnectionSlots
+from mtaq.rules.types.throttle import EffectiveLimits, Limit
+from mtaq.rules.types.warm_up import DailyCap
+from mtaq.storage.limit_shares.limit import SharedLimit, connection_limit, daily_limit, rate_limit
+from mtaq.storage.limit_shares.local import LocalShares
 
 #: Replaces ``TIME_SLICE_S`` if the instance has fewer connections than processes. Each handover leaves one unused.
 SCARCE_TIME_SLICE_S = 4.0

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.scheduler.counters import DeliveryCounters
-from mtaq.net.slots import ConnectionSlots
+from mtaq.limits.slots import ConnectionSlots
 
 #: Minimum lifetime of a connection before it yields to another process.
 TIME_SLICE_S = 1.0

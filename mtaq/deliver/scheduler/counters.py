@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from pathlib import Path
 
-from mtaq.cluster.shares.local import LocalShares
-from mtaq.net.counters import CountTable, RateTable, TotalsTable, uptime_s
-from mtaq.net.run_directory import WorkerNumbers
+from mtaq.limits.counters import CountTable, RateTable, TotalsTable, uptime_s
+from mtaq.runtime.ipc.run_directory import WorkerNumbers
 from mtaq.storage import catalogue
+from mtaq.storage.limit_shares.local import LocalShares
 
 #: One minute plus a margin for network jitter, so that limits also hold in any 60 seconds as seen by the receiver.
 MINUTE_S = 61.0

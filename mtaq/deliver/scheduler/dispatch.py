@@ -29,7 +29,6 @@ from mtaq.deliver.category import reply_signature
 from mtaq.deliver.combine import count_within_limits, merge_transactions
 from mtaq.deliver.connection import OutboundConnection
 from mtaq.deliver.connector import Connector
-from mtaq.deliver.delays.parking import ParkingState, Postponed
 from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler.backoff import LAST_CONNECTION_PAUSE_S, ConnectionBackoff, OnBackoff
@@ -53,11 +52,12 @@ from mtaq.deliver.scheduler.resend import Resend, needs_new_connection, plan_res
 from mtaq.deliver.scheduler.slots import SlotQueue
 from mtaq.deliver.stored_body import MEMORY_WAIT_S, NoMemoryForBody
 from mtaq.deliver.tls.policy import TlsRequirement
+from mtaq.limits.slots import ConnectionSlots
 from mtaq.model.errors import ShuttingDown
-from mtaq.net.slots import ConnectionSlots
-from mtaq.smtp.client_commands import Transaction
-from mtaq.state.rules.throttle import NO_LIMITS, EffectiveLimits
-from mtaq.state.rules.warm_up import DailyCap
+from mtaq.model.parking import ParkingState, Postponed
+from mtaq.protocols.smtp.client_commands import Transaction
+from mtaq.rules.types.throttle import NO_LIMITS, EffectiveLimits
+from mtaq.rules.types.warm_up import DailyCap
 from mtaq.telemetry.metrics import gauge
 
 SWEEP_INTERVAL_S: Final = 1.0

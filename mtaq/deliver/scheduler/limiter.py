@@ -13,8 +13,8 @@ from hashlib import blake2b
 from typing import TypeGuard
 
 from mtaq.deliver.scheduler.counters import MINUTE_S, DeliveryCounters
-from mtaq.state.rules.throttle import EffectiveLimits, Limit
-from mtaq.state.rules.warm_up import DailyCap
+from mtaq.rules.types.throttle import EffectiveLimits, Limit
+from mtaq.rules.types.warm_up import DailyCap
 
 
 @dataclass(frozen=True, slots=True)

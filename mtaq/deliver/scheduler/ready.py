@@ -19,17 +19,17 @@ from typing import Final
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.connection import OutboundConnection
-from mtaq.deliver.delays.parking import ParkingReason, ParkingState, Postponed
 from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler.connection_limiter import ConnectionLimiter
 from mtaq.deliver.scheduler.limiter import PathLimiter
 from mtaq.deliver.scheduler.pool import SILENT_THRESHOLD_S, ConnectionPool
 from mtaq.deliver.tls.policy import TlsRequirement
 from mtaq.model.address import Address
+from mtaq.model.parking import ParkingReason, ParkingState, Postponed
 from mtaq.model.queue_message import MAX_URGENT_STREAK
-from mtaq.smtp.client_commands import Transaction
-from mtaq.state.rules.throttle import EffectiveLimits
-from mtaq.state.rules.warm_up import DailyCap
+from mtaq.protocols.smtp.client_commands import Transaction
+from mtaq.rules.types.throttle import EffectiveLimits
+from mtaq.rules.types.warm_up import DailyCap
 
 #: Seconds' worth of rate-limited mail kept in memory, matching the precision of the delay queues.
 READY_WINDOW_S: Final = 2.0

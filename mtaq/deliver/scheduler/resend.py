@@ -24,7 +24,7 @@ from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler.backoff import classify_overload
 from mtaq.deliver.scheduler.ready import Job
 from mtaq.model.reply import Reply
-from mtaq.smtp.client_session import is_recipient_limit, is_too_many_recipients
+from mtaq.protocols.smtp.client_session import is_recipient_limit, is_too_many_recipients
 
 #: Amazon SES reports its limit only after the content: ``554 Transaction failed: Recipient count exceeds 50``.
 _TOO_MANY_RECIPIENTS = re.compile(r"too many recipients|recipient count", re.IGNORECASE)

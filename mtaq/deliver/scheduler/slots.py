@@ -10,7 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from mtaq.net.slots import ConnectionSlots
+from mtaq.limits.slots import ConnectionSlots
 from mtaq.telemetry.metrics import gauge
 
 #: Polling interval while all slots are in use.

@@ -9,9 +9,9 @@ from typing import Any
 from mtaq.config import DeliverOptions
 from mtaq.deliver.scheduler.dispatch import Dispatcher
 from mtaq.deliver.scheduler.ready import ReadyQueue
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.pause import find_pause
-from mtaq.state.scopes import DeliveryPath
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.scopes import DeliveryPath
+from mtaq.rules.types.pause import find_pause
 
 #: Listings are truncated to this many rows.
 MAX_ROWS = 5000

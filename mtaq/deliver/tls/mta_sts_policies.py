@@ -18,10 +18,10 @@ from mtaq.deliver.tls.mta_sts_store import CachedPolicy, PolicyStore
 from mtaq.deliver.tls.session import ResultType
 from mtaq.limits.lru import lru_put
 from mtaq.model.dns import DnsLookup, DnsQuery
+from mtaq.runtime.tasks import cancel_and_wait
 from mtaq.telemetry.event_types import MTA_STS_UNAVAILABLE
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter
-from mtaq.telemetry.tasks import cancel_and_wait
 
 #: Maximum time that a message waits for a policy (RFC 8461 §3.3).
 FETCH_TIMEOUT_S = 60.0

@@ -29,13 +29,13 @@ from mtaq.deliver.tls.dane_lookup import TlsaRecords, find_tlsa
 from mtaq.deliver.tls.mta_sts import StsPolicy
 from mtaq.deliver.tls.mta_sts_policies import StsPolicyCache
 from mtaq.deliver.tls.session import NO_POLICY, AppliedPolicy, TlsProblem, TlsSession, count_session
-from mtaq.dns.resolver import Resolver
-from mtaq.mime.headers import header_end, iter_fields
 from mtaq.model.errors import NoSuchDomain, OutOfFiles, ResolverTimeout
 from mtaq.model.ip import is_ip
-from mtaq.smtp.client_commands import Transaction
-from mtaq.smtp.grammar import to_a_label_domain
-from mtaq.state.rules.tls import TlsRuleSecurity
+from mtaq.protocols.dns.resolver import Resolver
+from mtaq.protocols.mime.headers import header_end, iter_fields
+from mtaq.protocols.smtp.client_commands import Transaction
+from mtaq.protocols.smtp.grammar import to_a_label_domain
+from mtaq.rules.types.tls import TlsRuleSecurity
 
 TlsPolicyLabel = Literal["none", "opportunistic", "required", "verified", "dane", "mta-sts"]
 """Values of ``tls-policy`` in results."""

@@ -31,12 +31,18 @@ from mtaq.model.dns import DnsLookup, DnsQuery, DnsStatus
 from mtaq.model.errors import BrokerError
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
-from mtaq.reports.counts import count_by_domain
-from mtaq.reports.tlsrpt_compose import PolicyCount, Submitter, compose_mail, compose_report, parse_destinations
+from mtaq.protocols.reports.counts import count_by_domain
+from mtaq.protocols.reports.tlsrpt_compose import (
+    PolicyCount,
+    Submitter,
+    compose_mail,
+    compose_report,
+    parse_destinations,
+)
 from mtaq.storage import catalogue
+from mtaq.storage.history.writer import EventDetail
 from mtaq.telemetry.event_types import TLS_REPORT_HELD, TLS_REPORTED
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.history import EventDetail
 
 #: Interval between calls to ``run_once``.
 FLUSH_INTERVAL_S = 300.0

@@ -18,7 +18,7 @@ from typing import Any
 
 from mtaq.deliver.tls.session import AppliedPolicy, ResultType, TlsSession
 from mtaq.model.dns import DnsLookup, DnsQuery, DnsStatus
-from mtaq.reports.tlsrpt_compose import MAX_TEXT_CHARS, FailureDetail, PolicyCount, parse_destinations
+from mtaq.protocols.reports.tlsrpt_compose import MAX_TEXT_CHARS, FailureDetail, PolicyCount, parse_destinations
 from mtaq.storage import catalogue
 from mtaq.telemetry.metrics import counter
 

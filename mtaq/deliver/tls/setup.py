@@ -14,16 +14,16 @@ from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.deliver.tls.reports import FLUSH_INTERVAL_S, TlsReportDestination, TlsReporter
 from mtaq.deliver.tls.session import ResultType
 from mtaq.deliver.tls.session_counts import TlsSessionCounter
-from mtaq.dns.resolver import Resolver
 from mtaq.model.times import utc_now
 from mtaq.net.addresses import is_private
 from mtaq.net.tls import client_context
-from mtaq.reports.tlsrpt_compose import Submitter
-from mtaq.smtp.grammar import parse_domain
-from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.dkim import dkim_keys
+from mtaq.protocols.dns.resolver import Resolver
+from mtaq.protocols.reports.tlsrpt_compose import Submitter
+from mtaq.protocols.smtp.grammar import parse_domain
+from mtaq.rules.rule_set import LiveRules
+from mtaq.rules.types.dkim import dkim_keys
+from mtaq.runtime.tasks import BackgroundTasks
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.tasks import BackgroundTasks
 
 #: How often to check for MTA-STS policies that expire soon.
 POLICY_REFRESH_INTERVAL_S = 3600.0

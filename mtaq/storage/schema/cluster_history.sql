@@ -1,6 +1,6 @@
 -- PostgreSQL: the message history that hosts exchange.
 
--- There is a byte count for each of mtaq.telemetry.history.SHARES.
+-- There is a byte count for each of mtaq.storage.history.writer.SHARES.
 CREATE TABLE IF NOT EXISTS mtaq_history_head (
     id boolean PRIMARY KEY DEFAULT true CHECK (id), sequence bigint NOT NULL DEFAULT 0,
     mail_bytes bigint NOT NULL DEFAULT 0,

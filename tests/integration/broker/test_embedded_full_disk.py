@@ -13,9 +13,9 @@ from types import SimpleNamespace
 import pytest
 
 from mtaq.broker.embedded import EmbeddedBroker
-from mtaq.localdb.claims import Claims
 from mtaq.model.errors import QueueFull
 from mtaq.model.queue_message import QueueSpec
+from mtaq.storage.journal.claims import Claims
 from tests.support.queues import Inbox, queue_message
 
 DISK_BYTES = 24 << 20

@@ -17,11 +17,11 @@ from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.broker.port import Consumer
 from mtaq.broker.rabbitmq import RabbitMQBroker
 from mtaq.broker.rabbitmq.ladder import MAX_DELAY_UNITS
-from mtaq.localdb.claims import Claims
-from mtaq.localdb.journal import Journal
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import QueueDelivery, QueueMessage, QueueSpec
 from mtaq.model.times import format_time
+from mtaq.storage.journal.claims import Claims
+from mtaq.storage.journal.file import Journal
 from tests.support.delivery import NAMES, START, DeliveryHarness, options, outbox_json
 from tests.support.fake_mx import FakeMx
 from tests.support.queues import MAX_WAIT_S, queue_message, unique_name

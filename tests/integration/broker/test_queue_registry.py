@@ -10,6 +10,7 @@ from datetime import timedelta
 import aio_pika
 import pytest
 
+from mtaq.admin.diagnostics.store_sweep import check_swept_queues
 from mtaq.broker import setup
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.rabbitmq import registry
@@ -18,12 +19,11 @@ from mtaq.client import connect
 from mtaq.config.loading import load
 from mtaq.console.queues.monitor import QueueMonitor
 from mtaq.deliver.store_sweep import sweep
-from mtaq.diagnostics.store_sweep import check_swept_queues
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import QueueSpec
 from mtaq.model.times import utc_now
-from mtaq.store.content import open_message_store
-from mtaq.store.directory import prepare_directory
+from mtaq.storage.content.directory import prepare_directory
+from mtaq.storage.content.store import open_message_store
 from tests.support.cli import run_cli
 from tests.support.script_queues import mail
 from tests.support.waiting import until

@@ -15,11 +15,11 @@ from sqlalchemy import text
 
 from mtaq.client.sync import connect
 from mtaq.deliver.cancellation import check_cancelled, confirm_cancellation
-from mtaq.deliver.claimed import read_delivery
 from mtaq.model.times import to_unix_ms, utc_now
-from mtaq.state.cancellations import CANCELLATIONS, Cancellation, CancellationSync, read_receipts, save_cancellation
-from mtaq.state.database import Database
-from mtaq.state.rule_set import build_live_rules
+from mtaq.rules.cancellations import CANCELLATIONS, Cancellation, CancellationSync, read_receipts, save_cancellation
+from mtaq.rules.database import Database
+from mtaq.rules.rule_set import build_live_rules
+from mtaq.storage.journal.claimed import read_delivery
 from mtaq.telemetry.query import parse_query
 from tests.support.cli import run_cli
 from tests.support.delivery import FakeConsumed, outbox_json

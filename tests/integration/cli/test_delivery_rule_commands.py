@@ -19,12 +19,12 @@ from pathlib import Path
 import pytest
 
 from mtaq.cli.main import main
+from mtaq.rules import store
+from mtaq.rules.database import Database, StateUnavailable
+from mtaq.rules.suppression_store import SuppressionStore
+from mtaq.rules.types.dkim import generate
+from mtaq.rules.values import parse_future_time
 from mtaq.runtime import exits
-from mtaq.state import store
-from mtaq.state.database import Database, StateUnavailable
-from mtaq.state.rules.dkim import generate
-from mtaq.state.suppression_store import SuppressionStore
-from mtaq.state.values import parse_future_time
 
 Mtaq = Callable[..., tuple[int, str, str]]
 

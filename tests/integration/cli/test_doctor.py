@@ -16,14 +16,14 @@ from pathlib import Path
 import pytest
 import trustme
 
+from mtaq.admin.diagnostics.smtp import check_ports
+from mtaq.admin.diagnostics.source_ips import check_ptr
 from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.config import load
-from mtaq.diagnostics.smtp import check_ports
-from mtaq.diagnostics.source_ips import check_ptr
-from mtaq.dns.resolver import Resolver, ResolverOptions
 from mtaq.model.queue_message import QueueMessage, QueueSpec
-from mtaq.smtp import codes
+from mtaq.protocols.dns.resolver import Resolver, ResolverOptions
+from mtaq.protocols.smtp import codes
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 import trustme
 
+from mtaq.admin.diagnostics.finding import ERROR, OK, Severity
+from mtaq.admin.diagnostics.rabbitmq_policies import find_unsafe_policies
+from mtaq.admin.diagnostics.routes import check_routes
+from mtaq.admin.diagnostics.smtp import check_ports
 from mtaq.config import Settings, load
-from mtaq.diagnostics.finding import ERROR, OK, Severity
-from mtaq.diagnostics.rabbitmq_policies import find_unsafe_policies
-from mtaq.diagnostics.routes import check_routes
-from mtaq.diagnostics.smtp import check_ports
 from tests.support.instance import Relay, free_port
 
 

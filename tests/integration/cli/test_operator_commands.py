@@ -13,7 +13,7 @@ import pytest
 
 from mtaq.client import connect, sync
 from mtaq.model.queue_message import RESULT_TYPE, QueueMessage
-from mtaq.net.control_socket import send_control_request
+from mtaq.runtime.ipc.control_socket import send_control_request
 from tests.support.cli import run_cli
 from tests.support.instance import Relay, Sink, wait_until
 from tests.support.queues import unique_name

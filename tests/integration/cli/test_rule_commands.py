@@ -15,8 +15,8 @@ import pytest
 from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.cli.main import main
+from mtaq.rules.database import Database
 from mtaq.runtime import exits
-from mtaq.state.database import Database
 from tests.integration.runtime.test_ports_and_users import world_readable_python
 from tests.support.queues import MAX_WAIT_S, unique_name
 

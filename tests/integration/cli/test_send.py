@@ -23,8 +23,8 @@ from mtaq.cli.main import main
 from mtaq.cli.sendmail import server as send_server
 from mtaq.cli.sendmail import session
 from mtaq.cli.sendmail.command import NO_USER
+from mtaq.cli.sink.script import expand_shorthand_options
 from mtaq.runtime import exits
-from mtaq.sink.script import expand_shorthand_options
 from tests.benchmarks.postfix import Postfix, can_run_postfix
 from tests.support.guide import commands, section
 from tests.support.in_process_sink import RunningSink

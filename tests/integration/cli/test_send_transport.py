@@ -11,7 +11,7 @@ import pytest
 from mtaq.cli.sendmail import session
 from mtaq.cli.sendmail.session import SendOutcome, Submission
 from mtaq.model.address import Address
-from mtaq.smtp.client_commands import Transaction
+from mtaq.protocols.smtp.client_commands import Transaction
 
 RECIPIENT = Address("a", "x.test")
 SMALL = b"Subject: x\r\n\r\n.\r\n..two\r\n\xff\x00 \r\n"

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 import trustme
 
+from mtaq.cli.sink.script import expand_shorthand_options
 from mtaq.runtime import exits
-from mtaq.sink.script import expand_shorthand_options
 from tests.support.in_process_sink import RunningSink
 from tests.support.instance import ROOT, Sink
 from tests.support.raw_smtp import RawSmtpClient

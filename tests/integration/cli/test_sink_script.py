@@ -17,11 +17,11 @@ from pathlib import Path
 import pytest
 
 from mtaq.cli.main import main
+from mtaq.cli.sink.extensions import EXTENSIONS
+from mtaq.cli.sink.faults import GARBAGE, STAGES
+from mtaq.cli.sink.profile import CERTIFICATES, SETTINGS
+from mtaq.cli.sink.script import CONDITIONS, MODIFIERS, PROVIDER_REPLIES
 from mtaq.runtime import exits
-from mtaq.sink.extensions import EXTENSIONS
-from mtaq.sink.faults import GARBAGE, STAGES
-from mtaq.sink.profile import CERTIFICATES, SETTINGS
-from mtaq.sink.script import CONDITIONS, MODIFIERS, PROVIDER_REPLIES
 from tests.support.in_process_sink import RunningSink
 from tests.support.instance import ROOT, free_port, wait_until
 from tests.support.raw_smtp import RawSmtpClient

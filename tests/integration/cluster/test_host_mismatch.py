@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from mtaq.admin.diagnostics.cluster import check_peers
+from mtaq.admin.diagnostics.finding import ERROR, OK, Finding
 from mtaq.config import load
-from mtaq.diagnostics.cluster import check_peers
-from mtaq.diagnostics.finding import ERROR, OK, Finding
-from mtaq.state.engine import read_database_id
-from mtaq.state.peers import Peer, _parse_announcement
+from mtaq.rules.engine import read_database_id
+from mtaq.rules.peers import Peer, _parse_announcement
 from tests.support.instance import Relay, wait_until
 from tests.support.postgresql import PostgresServer
 

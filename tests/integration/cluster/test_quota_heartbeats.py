@@ -9,22 +9,22 @@ import pytest
 from mtaq.broker import open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.options import BrokerOptions
-from mtaq.cluster.quota_heartbeats import SHARE_TTL_S, QuotaHeartbeats
-from mtaq.cluster.quota_tables import GONE_AFTER_S
-from mtaq.cluster.quotas import SharedQuotaStore
 from mtaq.model.errors import BrokerUnavailable
+from mtaq.storage.quotas.heartbeats import SHARE_TTL_S, QuotaHeartbeats
+from mtaq.storage.quotas.shared import SharedQuotaStore
+from mtaq.storage.quotas.tables import GONE_AFTER_S
 from tests.support.database_link import database_links
 from tests.support.waiting import until
-from tests.unit.cluster.test_shared_quotas import ADA, backdate, count_accepted, sync, syncing
+from tests.unit.storage.shared.test_shared_quotas import ADA, backdate, count_accepted, sync, syncing
 
 
 @pytest.fixture
 async def cluster(postgresql, rabbitmq, tmp_path, monkeypatch):
     """Two hosts and their database links. They exchange heartbeats, but the tests decide when they sync."""
-    monkeypatch.setattr("mtaq.cluster.database.RECONNECT_INTERVAL_S", 0.02)
-    monkeypatch.setattr("mtaq.cluster.quota_heartbeats.INTERVAL_S", 0.5)
-    monkeypatch.setattr("mtaq.cluster.quotas.SILENT_AFTER_S", 500.0)
-    monkeypatch.setattr("mtaq.cluster.quotas.TIMEOUT_S", 60.0)
+    monkeypatch.setattr("mtaq.storage.postgresql.database.RECONNECT_INTERVAL_S", 0.02)
+    monkeypatch.setattr("mtaq.storage.quotas.heartbeats.INTERVAL_S", 0.5)
+    monkeypatch.setattr("mtaq.storage.quotas.shared.SILENT_AFTER_S", 500.0)
+    monkeypatch.setattr("mtaq.storage.quotas.shared.TIMEOUT_S", 60.0)
     monkeypatch.setattr(SharedQuotaStore, "_sync_if_needed", lambda self: asyncio.Event().wait())
     async with database_links(postgresql.create_database()) as links, contextlib.AsyncExitStack() as exits:
         hosts = []

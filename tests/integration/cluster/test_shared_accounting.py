@@ -13,9 +13,9 @@ import pytest
 import trustme
 
 from mtaq.model.times import utc_now
-from mtaq.state.database import Database
-from mtaq.state.rules.sender import SenderPermission
-from mtaq.state.rules.token import ApiToken, hash_token
+from mtaq.rules.database import Database
+from mtaq.rules.types.sender import SenderPermission
+from mtaq.rules.types.token import ApiToken, hash_token
 from tests.integration.smtpauth.test_sender_permissions import Site
 from tests.support.instance import Relay, Sink, free_port, wait_until
 from tests.support.pgbouncer import running_pgbouncer

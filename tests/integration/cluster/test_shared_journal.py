@@ -14,18 +14,21 @@ from urllib.parse import urlsplit
 import orjson
 import pytest
 
-from mtaq.cluster import journal_copy, journal_gaps, lease
-from mtaq.cluster.database import SharedDatabase
-from mtaq.cluster.journal_table import JournalTable
-from mtaq.deliver import other_instances, shared_journal
-from mtaq.deliver.other_instances import PeerInstances
-from mtaq.deliver.shared_journal import SharedJournal
-from mtaq.localdb.claims import Claims
-from mtaq.localdb.idempotency import IdempotencyKeys
-from mtaq.localdb.journal import Journal
 from mtaq.model.amqp_headers import OWNER_HEADER
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import BrokerState
+from mtaq.storage.idempotency.local import IdempotencyKeys
+from mtaq.storage.journal import copier as journal_copy
+from mtaq.storage.journal import gaps as journal_gaps
+from mtaq.storage.journal import other_instances
+from mtaq.storage.journal import shared as shared_journal
+from mtaq.storage.journal.claims import Claims
+from mtaq.storage.journal.file import Journal
+from mtaq.storage.journal.other_instances import PeerInstances
+from mtaq.storage.journal.shared import SharedJournal
+from mtaq.storage.journal.table import JournalTable
+from mtaq.storage.postgresql import lease
+from mtaq.storage.postgresql.database import SharedDatabase
 from mtaq.telemetry.events import EventLog
 from tests.support import postgresql as postgres
 from tests.support.delivery import Clock, DeliveryHarness, FakeConsumed, Lines, options, outbox_json
@@ -205,7 +208,7 @@ async def running_cluster(address: str, directory: Path) -> AsyncIterator[Cluste
 def short_intervals(monkeypatch):
     monkeypatch.setattr(lease, "RENEW_INTERVAL_S", 0.05)
     monkeypatch.setattr(lease, "SETTLE_S", 0)
-    monkeypatch.setattr("mtaq.cluster.database.RECONNECT_INTERVAL_S", 0.05)
+    monkeypatch.setattr("mtaq.storage.postgresql.database.RECONNECT_INTERVAL_S", 0.05)
     monkeypatch.setattr(shared_journal, "POLL_S", 0.02)
     monkeypatch.setattr(shared_journal, "MAX_DOUBT_S", 0.05)
     monkeypatch.setattr(journal_gaps, "REPORT_INTERVAL_S", 0.2)

@@ -24,7 +24,7 @@ from typing import Any
 
 import pytest
 
-from mtaq.diagnostics.health.scripts import MAX_INBOX_AGE_S
+from mtaq.admin.diagnostics.health.scripts import MAX_INBOX_AGE_S
 from tests.support.cli import run_cli
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns

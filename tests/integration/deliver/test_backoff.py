@@ -14,9 +14,9 @@ from mtaq.deliver.attempt_result import AttemptResult, PeerInfo, result_from_rep
 from mtaq.deliver.scheduler import backoff
 from mtaq.deliver.scheduler.backoff import RECOVERY_INTERVAL_S, classify_overload, early_retry_s
 from mtaq.model.message import OutboxMessage
-from mtaq.smtp.client_reply import ReplyParser
-from mtaq.state.rules.throttle import Limits, Throttle
-from mtaq.state.scopes import Scope
+from mtaq.protocols.smtp.client_reply import ReplyParser
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.throttle import Limits, Throttle
 from tests.support.counters import new_counters
 from tests.support.delivery import START, DeliveryHarness, options, outbox_json, set_rules
 from tests.support.fake_mx import FakeMx, Script

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from mtaq.state.rule_set import build_index
-from mtaq.state.rules.throttle import Limits, Throttle
-from mtaq.state.scopes import Scope
+from mtaq.rules.rule_set import build_index
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.throttle import Limits, Throttle
 from mtaq.telemetry.transcript import transcript_lines
 from tests.support.delivery import START, DeliveryHarness, options, outbox_json
 from tests.support.fake_mx import OK, FakeMx, Mail, Script

@@ -16,9 +16,9 @@ import pytest
 
 from mtaq.config import DeliverOptions
 from mtaq.config.storage import parse_storage_address
-from mtaq.store.content import MessageStore
-from mtaq.store.directory import prepare_directory
-from mtaq.store.offload import offload_content
+from mtaq.storage.content.directory import prepare_directory
+from mtaq.storage.content.offload import offload_content
+from mtaq.storage.content.store import MessageStore
 from tests.benchmarks.postfix import Postfix, can_run_postfix
 from tests.support.delivery import DeliveryHarness, options, outbox_json
 from tests.support.peers_exim import Exim, can_run_exim

@@ -9,18 +9,18 @@ from typing import Any
 import pytest
 
 from mtaq.model.times import format_time
-from mtaq.smtp.client_commands import Transaction
-from mtaq.state.replies import ReplyPattern
-from mtaq.state.rules.flood import FloodPattern
-from mtaq.state.rules.force_error import ForcedError
-from mtaq.state.rules.pause import Pause
-from mtaq.state.rules.pool import Pool, PoolMember
-from mtaq.state.rules.response import ResponsePattern
-from mtaq.state.rules.rewrite import RewriteRule
-from mtaq.state.rules.throttle import Limits, Throttle
-from mtaq.state.rules.warm_up import WarmUp
-from mtaq.state.scopes import Scope
-from mtaq.state.suppressions import Suppression, Suppressions
+from mtaq.protocols.smtp.client_commands import Transaction
+from mtaq.rules.replies import ReplyPattern
+from mtaq.rules.scopes import Scope
+from mtaq.rules.suppressions import Suppression, Suppressions
+from mtaq.rules.types.flood import FloodPattern
+from mtaq.rules.types.force_error import ForcedError
+from mtaq.rules.types.pause import Pause
+from mtaq.rules.types.pool import Pool, PoolMember
+from mtaq.rules.types.response import ResponsePattern
+from mtaq.rules.types.rewrite import RewriteRule
+from mtaq.rules.types.throttle import Limits, Throttle
+from mtaq.rules.types.warm_up import WarmUp
 from tests.support.delivery import START, DeliveryHarness, options, outbox_json, set_rules
 from tests.support.fake_mx import FakeMx, Script
 

@@ -12,8 +12,8 @@ import pytest
 
 from mtaq.model.identity import MAX_SERVER_ID_LENGTH
 from mtaq.model.times import format_time
-from mtaq.reports import parse_report
-from mtaq.state.rules.force_error import ForcedError
+from mtaq.protocols.reports import parse_report
+from mtaq.rules.types.force_error import ForcedError
 from tests.support.delivery import NAMES, START, DeliveryHarness, Stored, options, outbox_json, set_rules
 from tests.support.fake_mx import OK, FakeMx, Script
 

@@ -23,7 +23,7 @@ from aiosmtpd.controller import Controller
 
 from mtaq.client.sync import connect
 from mtaq.model.times import format_time, utc_now
-from mtaq.state.rules.dkim import build_txt_record, generate
+from mtaq.rules.types.dkim import build_txt_record, generate
 from tests.benchmarks.postfix import Postfix, can_run_postfix
 from tests.integration.console.test_message_status import Operator
 from tests.integration.deployment.test_compose_topology import Project

@@ -20,13 +20,13 @@ from reference.forms import Property
 from reference.schema import OUTBOX
 
 from mtaq.config.storage import StorageOptions, parse_storage_address
-from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.model.times import format_time
 from mtaq.net.tls import client_context
-from mtaq.state.rules.pool import Pool, PoolMember
-from mtaq.state.rules.route import RouteRule
-from mtaq.store.content import MessageStore, open_message_store
-from mtaq.store.directory import prepare_directory
+from mtaq.rules.types.pool import Pool, PoolMember
+from mtaq.rules.types.route import RouteRule
+from mtaq.storage.content.directory import prepare_directory
+from mtaq.storage.content.store import MessageStore, open_message_store
+from mtaq.storage.idempotency.local import IdempotencyKeys
 from tests.support.delivery import NAMES, START, DeliveryHarness, network_context, options, outbox_json, set_rules
 from tests.support.in_process_sink import InProcessSink, scripted
 from tests.support.keys import ed25519_pem, rsa_pem

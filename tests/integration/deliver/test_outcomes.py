@@ -14,16 +14,16 @@ import pytest
 import trustme
 from reference.schema import ATTEMPT
 
+from mtaq.cli.sink.script import PROVIDER_REPLIES
 from mtaq.deliver import connector
 from mtaq.deliver.attempt import FD_SHORTAGE_DELAY_S
-from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.model.errors import BrokerUnavailable, OutOfFiles
 from mtaq.net.tls import client_context
-from mtaq.reports.categories import categorize_reply
-from mtaq.sink.script import PROVIDER_REPLIES
-from mtaq.state.rules.pool import Pool, PoolMember
-from mtaq.state.rules.throttle import Limits, Throttle
-from mtaq.state.scopes import Scope
+from mtaq.protocols.reports.categories import categorize_reply
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.pool import Pool, PoolMember
+from mtaq.rules.types.throttle import Limits, Throttle
+from mtaq.storage.idempotency.local import IdempotencyKeys
 from tests.support.delivery import NAMES, START, DeliveryHarness, network_context, options, outbox_json, set_rules
 from tests.support.fake_mx import OK, FakeMx, Script
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from mtaq.client.sync import connect
-from mtaq.state.rules.dkim import generate
+from mtaq.rules.types.dkim import generate
 from tests.support.cli import run_cli
 from tests.support.dns_thread import running_dns
 from tests.support.instance import Relay, Sink, free_port, wait_until

@@ -13,11 +13,11 @@ import orjson
 import pytest
 
 from mtaq.deliver.report import REDELIVERED
-from mtaq.localdb.claims import Claims
-from mtaq.localdb.journal import Journal
 from mtaq.model.errors import BrokerUnavailable, NoSuchDomain, ResolverTimeout, TopologyMismatch
 from mtaq.model.queue_message import BrokerState
 from mtaq.model.times import format_time
+from mtaq.storage.journal.claims import Claims
+from mtaq.storage.journal.file import Journal
 from tests.support.delivery import NAMES, START, DeliveryHarness, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.waiting import MAX_WAIT_S

@@ -12,15 +12,15 @@ import orjson
 import pytest
 
 from mtaq.config.storage import StorageOptions, parse_storage_address
-from mtaq.mailauth.arc import check_arc
-from mtaq.mailauth.arc_chain import find_chain
-from mtaq.mailauth.dkim import check_dkim, find_signatures
-from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.model.codec import stored_properties
 from mtaq.model.stored_key import StoredKey, parse_key
-from mtaq.store.content import MessageStore, open_message_store
-from mtaq.store.directory import prepare_directory
-from mtaq.store.lifetime import find_referenced_names
+from mtaq.protocols.mailauth.arc import check_arc
+from mtaq.protocols.mailauth.arc_chain import find_chain
+from mtaq.protocols.mailauth.dkim import check_dkim, find_signatures
+from mtaq.protocols.mailauth.dkim_message import SignedMessage
+from mtaq.storage.content.directory import prepare_directory
+from mtaq.storage.content.lifetime import find_referenced_names
+from mtaq.storage.content.store import MessageStore, open_message_store
 from tests.support.delivery import START, DeliveryHarness, options, outbox_json
 from tests.support.fake_mx import OK, FakeMx, Script
 from tests.support.keys import rsa_pem, rsa_record

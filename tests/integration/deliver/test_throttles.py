@@ -19,14 +19,14 @@ import pytest
 from mtaq.broker.setup import prepare_queues
 from mtaq.client import connect
 from mtaq.config.loading import load
+from mtaq.rules.database import Database
+from mtaq.rules.rule import Rule
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.dns_override import DnsOverride, OverrideHost
+from mtaq.rules.types.pool import Pool, PoolMember
+from mtaq.rules.types.source import Source
+from mtaq.rules.types.throttle import Limits, Throttle
 from mtaq.runtime.logs import open_log
-from mtaq.state.database import Database
-from mtaq.state.rule import Rule
-from mtaq.state.rules.dns_override import DnsOverride, OverrideHost
-from mtaq.state.rules.pool import Pool, PoolMember
-from mtaq.state.rules.source import Source
-from mtaq.state.rules.throttle import Limits, Throttle
-from mtaq.state.scopes import Scope
 from tests.support.delivery_worker import DeliveryProcess
 from tests.support.fake_mx import FakeMx, Mail, Script
 from tests.support.waiting import MAX_WAIT_S

@@ -19,10 +19,10 @@ import pytest
 
 from mtaq.cli.main import build_full_parser
 from mtaq.cli.prepare_volume import SERVER_ID
+from mtaq.cli.sink.certificates import SinkAuthority
 from mtaq.config import Settings, changed_keys
 from mtaq.config import load as load_settings
-from mtaq.sink.certificates import SinkAuthority
-from mtaq.smtpauth.crypt import hash_password
+from mtaq.receive.auth.crypt import hash_password
 from tests.support import compose
 from tests.support.haproxy import PROGRAM as HAPROXY
 from tests.support.instance import Program, free_port, wait_until

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from mtaq.config import load
-from mtaq.smtpauth.crypt import hash_password
+from mtaq.receive.auth.crypt import hash_password
 from tests.support import s3_server
 from tests.support.instance import ROOT, Sink, free_port, wait_until
 from tests.support.waiting import MAX_WAIT_S

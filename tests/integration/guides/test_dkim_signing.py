@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.mailauth.dkim import check_dkim, find_signatures
-from mtaq.mailauth.dkim_message import SignedMessage
-from mtaq.mailauth.dkim_tags import parse_tags
-from mtaq.state.rules.dkim import build_txt_record, generate
+from mtaq.protocols.mailauth.dkim import check_dkim, find_signatures
+from mtaq.protocols.mailauth.dkim_message import SignedMessage
+from mtaq.protocols.mailauth.dkim_tags import parse_tags
+from mtaq.rules.types.dkim import build_txt_record, generate
 from tests.support.dns_server import DnsServer
 from tests.support.instance import ROOT, Relay, Sink, wait_until
 from tests.support.waiting import MAX_WAIT_S

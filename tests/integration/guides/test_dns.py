@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from mtaq.config import load
-from mtaq.dns.resolver import Resolver, create_resolver
 from mtaq.model.dns import DnsAnswer, DnsQuery, DnsStatus
+from mtaq.protocols.dns.resolver import Resolver, create_resolver
 from tests.support.guide import blocks, section
 from tests.support.unbound import PROGRAM, Unbound
 

@@ -17,9 +17,9 @@ from typing import Any
 
 import pytest
 
+from mtaq.admin.diagnostics.finding import ERROR, OK
+from mtaq.admin.diagnostics.routes import check_routes
 from mtaq.config import load
-from mtaq.diagnostics.finding import ERROR, OK
-from mtaq.diagnostics.routes import check_routes
 from tests.support import compose
 from tests.support.cli import run_cli
 from tests.support.instance import Program, Sink, wait_until

@@ -15,8 +15,8 @@ import pytest
 from expiringdict import ExpiringDict
 
 from mtaq.cli.main import main
+from mtaq.rules.types.dkim import Algorithm, build_txt_record, generate
 from mtaq.runtime import exits
-from mtaq.state.rules.dkim import Algorithm, build_txt_record, generate
 from tests.support.dns_server import DnsServer, Zones
 from tests.support.guide import blocks, section
 
@@ -157,7 +157,7 @@ async def test_check_domain_verifies_stored_dkim_keys_against_dns(
 
     assert await check_with(pem) == exits.OK
     assert await check_with(generate(algorithm)) == exits.FAILURE
-    monkeypatch.setattr("mtaq.mailauth.dkim_sign_key.SigningKey.sign", lambda self, digest: bytes(64))
+    monkeypatch.setattr("mtaq.protocols.mailauth.dkim_sign_key.SigningKey.sign", lambda self, digest: bytes(64))
     assert await check_with(pem) == exits.FAILURE
 
 

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from mtaq.cli.main import main
-from mtaq.mailauth.authres import format_authres
-from mtaq.mailauth.spf import check_spf
 from mtaq.model.address import Address
+from mtaq.protocols.mailauth.authres import format_authres
+from mtaq.protocols.mailauth.spf import check_spf
 from mtaq.runtime import exits
 from tests.support.dmarc import check_dmarc
 from tests.support.dns_server import DnsServer, Zones

@@ -11,11 +11,11 @@ from typing import Any
 import dkim
 import pytest
 
-from mtaq.mailauth.arc import check_arc
-from mtaq.mailauth.arc_chain import find_chain
-from mtaq.mailauth.dkim import check_dkim, find_signatures
-from mtaq.mailauth.dkim_message import SignedMessage
-from mtaq.state.rules.dkim import DkimKey, build_txt_record, generate, parse_key_fields
+from mtaq.protocols.mailauth.arc import check_arc
+from mtaq.protocols.mailauth.arc_chain import find_chain
+from mtaq.protocols.mailauth.dkim import check_dkim, find_signatures
+from mtaq.protocols.mailauth.dkim_message import SignedMessage
+from mtaq.rules.types.dkim import DkimKey, build_txt_record, generate, parse_key_fields
 from tests.support import opendkim
 from tests.support.delivery import START, DeliveryHarness, options, outbox_json, set_rules
 from tests.support.dns_server import DnsServer

@@ -14,8 +14,8 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
-from mtaq.dns.resolver import Resolver, ResolverOptions
 from mtaq.model.dns import DnsAnswer, DnsQuery, DnsStatus
+from mtaq.protocols.dns.resolver import Resolver, ResolverOptions
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
 from tests.support.waiting import MAX_WAIT_S
@@ -159,7 +159,7 @@ async def test_maximum_size_txt_record_is_fetched_intact_over_tcp(server: DnsSer
 
 
 async def test_dns_cache_is_bounded_in_bytes(server: DnsServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mtaq.dns.answers.CACHE_BYTES", 200_000)
+    monkeypatch.setattr("mtaq.protocols.dns.answers.CACHE_BYTES", 200_000)
     resolver = make_resolver(server, min_ttl_s=60)
     for number in range(5):
         server.zones[f"a{number}.test"] = {"TXT": [["x" * 255] * 250]}
@@ -309,7 +309,7 @@ def _full_answer(query: bytes) -> dns.message.Message:
 async def test_flood_of_unanswered_dns_queries_does_not_block_other_lookups(
     busy_server: DnsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mtaq.dns.resolver.CONTENDED_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("mtaq.protocols.dns.resolver.CONTENDED_TIMEOUT_S", 0.05)
     busy_server.zones["a.test"] = ANSWER
     for number in range(200):
         busy_server.zones[f"silent{number}.test"] = "SILENT"
@@ -343,7 +343,7 @@ async def test_closed_nameserver_port_fails_lookup_unless_another_server_answers
 async def test_dns_lookups_beyond_pending_query_limit_fail_immediately(
     server: DnsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mtaq.dns.answers.MAX_PENDING_QUERIES", 3)
+    monkeypatch.setattr("mtaq.protocols.dns.answers.MAX_PENDING_QUERIES", 3)
     server.gate.clear()
     resolver = make_resolver(server)
     waiting = [asyncio.create_task(resolver.lookup(DnsQuery(f"a{number}.test", "A"))) for number in range(3)]

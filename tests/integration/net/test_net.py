@@ -19,12 +19,12 @@ import pytest
 import trustme
 import uvloop
 
+from mtaq.limits.slots import ConnectionSlots
 from mtaq.model.errors import ConfigError
 from mtaq.net.addresses import can_bind, is_local_ip, is_private, list_host_ips, local_networks
 from mtaq.net.connect import READ_LIMIT, SourceUnusable, TcpStream, connect
 from mtaq.net.listeners import Listener, listen
 from mtaq.net.monitor import MonitorResponse, MonitorServer
-from mtaq.net.slots import ConnectionSlots
 from mtaq.net.tls import client_context, server_context, tls_info
 from tests.support.waiting import MAX_WAIT_S
 
@@ -520,7 +520,7 @@ def test_is_private_detects_unroutable_ips_including_ipv4_embedded_in_ipv6(ip: s
 HOLDER = """
 import sys
 from pathlib import Path
-from mtaq.net.slots import ConnectionSlots
+from mtaq.limits.slots import ConnectionSlots
 slots = ConnectionSlots(Path(sys.argv[1]), int(sys.argv[2]))
 held = [slots.acquire() for _ in range(int(sys.argv[3]))]
 print(sum(slot is not None for slot in held), flush=True)

@@ -18,11 +18,11 @@ import dns.rcode
 import pytest
 from prometheus_client import REGISTRY
 
-from mtaq.dns import exchange
-from mtaq.dns.resolver import Resolver, ResolverOptions, read_system_nameservers
-from mtaq.dns.search import read_search_list
 from mtaq.model.dns import DnsQuery, DnsStatus, MxHost, RecordType, Resolved
 from mtaq.model.errors import NoSuchDomain, OutOfFiles, ResolverTimeout
+from mtaq.protocols.dns import exchange
+from mtaq.protocols.dns.resolver import Resolver, ResolverOptions, read_system_nameservers
+from mtaq.protocols.dns.search import read_search_list
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
 from tests.support.waiting import MAX_WAIT_S
@@ -428,7 +428,7 @@ async def test_stale_answer_is_replaced_once_nameserver_recovers(server: DnsServ
 async def test_stale_dns_answer_is_served_while_slow_refresh_continues_in_background(
     server: DnsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mtaq.dns.answers.SERVE_STALE_AFTER_S", 0.01)
+    monkeypatch.setattr("mtaq.protocols.dns.answers.SERVE_STALE_AFTER_S", 0.01)
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
     server.ttl_s = 10
     clock = Clock()
@@ -554,7 +554,7 @@ def number(name: str, **labels: str) -> float:
 async def test_full_dns_cache_evicts_least_recently_used_entry(
     server: DnsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mtaq.dns.answers.CACHE_SIZE", 2)
+    monkeypatch.setattr("mtaq.protocols.dns.answers.CACHE_SIZE", 2)
     resolver = make_resolver(server, min_ttl_s=60)
     for name in ("a.test", "b.test", "a.test", "c.test", "a.test", "b.test"):
         with pytest.raises(NoSuchDomain):
@@ -604,7 +604,7 @@ async def test_dns_query_waits_for_free_file_descriptor(server: DnsServer) -> No
 async def test_descriptor_shortage_raises_out_of_files_instead_of_dns_timeout(
     server: DnsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mtaq.dns.query.OUT_OF_FILES_RETRY_S", 0.0)
+    monkeypatch.setattr("mtaq.protocols.dns.query.OUT_OF_FILES_RETRY_S", 0.0)
     resolver = Resolver(ResolverOptions(nameservers=(server.address,)))
     with no_free_file_descriptors(), pytest.raises(OutOfFiles):
         await resolver.resolve_mx("a.test")

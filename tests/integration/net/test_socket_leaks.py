@@ -18,11 +18,11 @@ import uvloop
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.link import AmqpLink
-from mtaq.dns.resolver import Resolver, ResolverOptions
 from mtaq.model.dns import DnsQuery
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.net import streams
 from mtaq.net.connect import connect
+from mtaq.protocols.dns.resolver import Resolver, ResolverOptions
 from mtaq.receive.listener import Acceptor, HandshakeOptions
 from tests.support.dns_thread import running_dns
 

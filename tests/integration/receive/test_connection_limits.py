@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from mtaq.config.process import cpu_count
-from mtaq.net.slots import MAX_SLOTS
+from mtaq.limits.slots import MAX_SLOTS
 from tests.support.instance import Relay, wait_until
 from tests.support.load import read_reply
 

@@ -21,7 +21,7 @@ from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.queue_message import INBOX_TYPE, REPORT_TYPE, QueueMessage, QueueSpec
-from mtaq.reports import parse_report
+from mtaq.protocols.reports import parse_report
 from mtaq.telemetry.event_types import REPORT_RECOGNIZED
 from tests.support.guide import blocks, section
 from tests.support.inbound_relay import PASSWORD, USER, InboundRelay, messages
@@ -31,8 +31,8 @@ from tests.support.rabbitmq import RabbitNode
 from tests.support.raw_smtp import RawSmtpClient
 from tests.support.received import example
 from tests.support.waiting import MAX_WAIT_S
-from tests.unit.reports.mails import AGGREGATE, TLS_REPORT, aggregate_mail, attachment, dsn_mail, mixed, part
-from tests.unit.reports.test_nonstandard import QMAIL
+from tests.unit.protocols.reports.mails import AGGREGATE, TLS_REPORT, aggregate_mail, attachment, dsn_mail, mixed, part
+from tests.unit.protocols.reports.test_nonstandard import QMAIL
 
 VECTORS = ROOT / "tests" / "conformance" / "reports"
 SCHEMAS = {

@@ -10,19 +10,19 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.mailauth.spam import SpamResult
+from mtaq.protocols.mailauth.spam import SpamResult
 from mtaq.receive.check_rejection import find_check_rejection
 from mtaq.receive.check_report import CheckReport
 from mtaq.receive.checks import CheckRunner
-from mtaq.spam.filter import SpamEngine, SpamFilter
-from mtaq.spam.rspamd import Rspamd
-from mtaq.spam.spamassassin import SpamAssassin
+from mtaq.receive.spam.filter import SpamEngine, SpamFilter
+from mtaq.receive.spam.rspamd import Rspamd
+from mtaq.receive.spam.spamassassin import SpamAssassin
 from tests.support.ports import free_port
 from tests.support.spam_servers import GTUBE, RSPAMD, SPAMD, running_rspamd, running_spamd
 from tests.support.waiting import MAX_WAIT_S
 from tests.unit.receive.checking import Dns
 from tests.unit.receive.fakes import event_log
-from tests.unit.spam.fakes import ORIGIN
+from tests.unit.receive.spam.fakes import ORIGIN
 
 pytestmark = pytest.mark.peers
 

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
+from mtaq.admin.diagnostics.finding import ERROR, OK
+from mtaq.admin.diagnostics.routes import check_smarthosts
 from mtaq.config import load
-from mtaq.diagnostics.finding import ERROR, OK
-from mtaq.diagnostics.routes import check_smarthosts
-from mtaq.state.database import Database
+from mtaq.rules.database import Database
 from tests.benchmarks.peers import end, wait_listening
 from tests.support.cli import run_cli
 from tests.support.directories import public_directory

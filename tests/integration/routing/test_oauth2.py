@@ -19,8 +19,8 @@ from mtaq.deliver.routing.oauth2 import RETRY_S, UNSAVED_REFRESH_S, TokenError, 
 from mtaq.model.times import utc_now
 from mtaq.net import streams
 from mtaq.net.http import basic_auth_header
-from mtaq.state.database import Database
-from mtaq.state.refresh_tokens import LEASE, RefreshTokenStore
+from mtaq.rules.database import Database
+from mtaq.rules.refresh_tokens import LEASE, RefreshTokenStore
 from tests.support.providers import USER, TokenServer
 
 

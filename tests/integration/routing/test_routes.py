@@ -12,18 +12,18 @@ from typing import Any
 import pytest
 import trustme
 
+from mtaq.admin.diagnostics.finding import ERROR, WARNING
+from mtaq.admin.diagnostics.routes import check_routes
 from mtaq.config import load
 from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.routing.oauth2 import RETRY_S, TokenError, TokenSource
 from mtaq.deliver.scheduler.dispatch import RECHECK_DEBOUNCE_S
 from mtaq.deliver.tls.contexts import smtp_client_context
-from mtaq.diagnostics.finding import ERROR, WARNING
-from mtaq.diagnostics.routes import check_routes
 from mtaq.model.errors import ResolverTimeout
-from mtaq.state.rules.dns_override import DnsOverride, OverrideHost
-from mtaq.state.rules.pause import Pause
-from mtaq.state.rules.route import RouteRule
-from mtaq.state.scopes import Scope
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.dns_override import DnsOverride, OverrideHost
+from mtaq.rules.types.pause import Pause
+from mtaq.rules.types.route import RouteRule
 from tests.support.delivery import START, DeliveryHarness, network_context, options, outbox_json, set_rules
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.ports import free_port

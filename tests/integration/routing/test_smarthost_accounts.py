@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from mtaq.state.replies import ReplyPattern
-from mtaq.state.rules.response import ResponsePattern
-from mtaq.state.rules.route import RouteRule
+from mtaq.rules.replies import ReplyPattern
+from mtaq.rules.types.response import ResponsePattern
+from mtaq.rules.types.route import RouteRule
 from tests.support.delivery import START, DeliveryHarness, options, outbox_json, set_rules
 from tests.support.fake_mx import OK, FakeMx, Script
 

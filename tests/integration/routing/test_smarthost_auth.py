@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trustme
 
-from mtaq.telemetry.history import build_entry
+from mtaq.storage.history.writer import build_entry
 from tests.support.delivery import DeliveryHarness, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from mtaq.net.slots import MAX_SLOTS, ConnectionSlots
+from mtaq.limits.slots import MAX_SLOTS, ConnectionSlots
 from tests.support.slot_worker import SlotProcess, peak_concurrency
 
 Start = Callable[..., SlotProcess]

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.net import counters
-from mtaq.net.counters import SETS, WAYS, CountTable, RateTable, TotalsTable
+from mtaq.limits import counters
+from mtaq.limits.counters import SETS, WAYS, CountTable, RateTable, TotalsTable
 
 ROOT = Path(__file__).resolve().parents[3]
 BOOT, NEXT_BOOT = b"1" * 36, b"2" * 36
@@ -33,7 +33,9 @@ def counts(path: Path) -> Iterator[CountTable]:
 
 def start_process(path: Path, code: str) -> subprocess.Popen[str]:
     """Start a process that opens the count table at *path* and runs *code*."""
-    preamble = f"from mtaq.net.counters import *\ntable = CountTable(Path({str(path)!r}), window_s=60, boot={BOOT!r})\n"
+    preamble = (
+        f"from mtaq.limits.counters import *\ntable = CountTable(Path({str(path)!r}), window_s=60, boot={BOOT!r})\n"
+    )
     return subprocess.Popen(
         [sys.executable, "-c", preamble + code], cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
@@ -116,7 +118,7 @@ def test_flood_of_keys_neither_grows_rate_limit_file_nor_evicts_active_key(path:
 def test_full_hash_bucket_in_rate_limit_table_evicts_least_recently_used_key(
     counts: CountTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mtaq.net.counters._hash_key", lambda key: (7, key))
+    monkeypatch.setattr("mtaq.limits.counters._hash_key", lambda key: (7, key))
     keys = [b"key %04d" % number for number in range(WAYS + 1)]
     for number, key in enumerate(keys[:WAYS]):
         counts.add(key, now=NOW + number)

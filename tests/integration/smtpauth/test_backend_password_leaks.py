@@ -15,7 +15,7 @@ import pytest
 
 from mtaq.config.logins import parse_auth_backends
 from mtaq.model.login import AuthVerdict
-from mtaq.smtpauth.build import build_authenticator
+from mtaq.receive.auth.build import build_authenticator
 from tests.support.login_servers import free_port
 
 PASSWORD = "hunter2-is-secret"

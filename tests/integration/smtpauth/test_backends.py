@@ -15,8 +15,8 @@ import trustme
 
 from mtaq.config.logins import parse_auth_backends
 from mtaq.model.login import AuthVerdict
-from mtaq.smtpauth.authenticator import Authenticator
-from mtaq.smtpauth.build import build_authenticator
+from mtaq.receive.auth.authenticator import Authenticator
+from mtaq.receive.auth.build import build_authenticator
 from tests.support.login_servers import (
     BASE_DN,
     FREERADIUS,

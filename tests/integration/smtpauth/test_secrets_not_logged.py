@@ -27,7 +27,7 @@ from tests.support.cli import run_cli
 from tests.support.instance import Relay, free_port, wait_until
 from tests.support.raw_smtp import RawSmtpClient
 from tests.support.waiting import MAX_WAIT_S
-from tests.unit.smtp.test_scram import client_final
+from tests.unit.protocols.smtp.test_scram import client_final
 
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 

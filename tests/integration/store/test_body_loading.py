@@ -17,16 +17,16 @@ from mtaq.client import Message
 from mtaq.config.storage import StorageOptions, parse_storage_address
 from mtaq.deliver import stored_body
 from mtaq.examples.webhook import as_posted
-from mtaq.mailauth.dkim import check_dkim, find_signatures
-from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.model.address import Address
 from mtaq.model.codec import stored_properties
 from mtaq.model.message import StoredBody
 from mtaq.model.stored_key import parse_key
-from mtaq.smtp.client_commands import Transaction
-from mtaq.smtp.client_session import ClientSession
-from mtaq.store.content import open_message_store
-from mtaq.store.directory import prepare_directory
+from mtaq.protocols.mailauth.dkim import check_dkim, find_signatures
+from mtaq.protocols.mailauth.dkim_message import SignedMessage
+from mtaq.protocols.smtp.client_commands import Transaction
+from mtaq.protocols.smtp.client_session import ClientSession
+from mtaq.storage.content.directory import prepare_directory
+from mtaq.storage.content.store import open_message_store
 from tests.support.delivery import START, DeliveryHarness, FakeConsumed, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.keys import rsa_pem, rsa_record

@@ -23,7 +23,7 @@ from tests.support.dns_thread import running_dns
 from tests.support.fake_mx import OK, FakeMx, Script
 from tests.support.instance import Relay
 from tests.support.waiting import MAX_WAIT_S
-from tests.unit.reports.mails import AGGREGATE, attachment, mixed, part
+from tests.unit.protocols.reports.mails import AGGREGATE, attachment, mixed, part
 
 pytestmark = pytest.mark.compiled
 

@@ -16,9 +16,9 @@ import pytest
 from mtaq.config.storage import parse_storage_address
 from mtaq.model.errors import ContentLost, StoreUnavailable
 from mtaq.model.stored_key import StoredKey, get_origin_store_id
-from mtaq.store.content import MessageStore
-from mtaq.store.directory import prepare_directory
-from mtaq.store.lifetime import group_entries, make_marker_name
+from mtaq.storage.content.directory import prepare_directory
+from mtaq.storage.content.lifetime import group_entries, make_marker_name
+from mtaq.storage.content.store import MessageStore
 from tests.support.s3_server import CannotInstall, S3Server
 
 CONTENT = b"Subject: hello\r\n\r\n" + bytes(range(256)) * 40_000  # 10 MB, more than two parts

@@ -20,8 +20,8 @@ from mtaq.deliver.store_sweep import sweep
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, QueueSpec
 from mtaq.model.times import format_time, utc_now
-from mtaq.store.content import open_message_store
-from mtaq.store.directory import prepare_directory
+from mtaq.storage.content.directory import prepare_directory
+from mtaq.storage.content.store import open_message_store
 from tests.support.cli import run_cli
 from tests.support.queues import Inbox
 from tests.support.waiting import MAX_WAIT_S

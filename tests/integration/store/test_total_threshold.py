@@ -14,8 +14,8 @@ import pytest
 
 from mtaq.client.sync import connect
 from mtaq.config.storage import parse_storage_address
-from mtaq.store.content import MessageStore
-from mtaq.store.objects import MARKER_NAME
+from mtaq.storage.content.objects import MARKER_NAME
+from mtaq.storage.content.store import MessageStore
 from tests.benchmarks.processes import memory_bytes
 from tests.support.cli import run_cli
 from tests.support.instance import Relay, Sink, free_port, wait_until

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from mtaq.client import connect
-from mtaq.telemetry.history_files import HistorySearch, list_history_files
+from mtaq.storage.history.files import HistorySearch, list_history_files
 from mtaq.telemetry.shape import diff_shapes
 from mtaq.telemetry.transcript import transcript_lines, unpack_transcript
 from tests.support.cli import run_cli

@@ -17,9 +17,9 @@ import pytest
 import trustme
 
 from mtaq.client import connect
-from mtaq.state.rules.rewrite import RewriteRule
-from mtaq.state.rules.tls import TlsLevel
-from mtaq.state.scopes import Scope
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.rewrite import RewriteRule
+from mtaq.rules.types.tls import TlsLevel
 from tests.support.delivery import START, DeliveryHarness, options, outbox_json, set_rules
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.instance import Relay

@@ -20,10 +20,10 @@ from mtaq.deliver.tls.mta_sts_policies import StsPolicyCache
 from mtaq.deliver.tls.mta_sts_store import PolicyStore
 from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.deliver.tls.session import TlsSession
-from mtaq.dns.resolver import Resolver, ResolverOptions
 from mtaq.net.tls import client_context
-from mtaq.state.rules.tls import TlsLevel
-from mtaq.state.scopes import Scope
+from mtaq.protocols.dns.resolver import Resolver, ResolverOptions
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.tls import TlsLevel
 from mtaq.telemetry.events import EventLog
 from tests.support.certificates import Issued, issue
 from tests.support.delivery import (

@@ -16,7 +16,7 @@ import sys
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
-sys.path.insert(0, "scripts")
+sys.path.insert(0, "scripts/dev")
 import bootstrap
 bootstrap.ensure_venv = bootstrap.reexec = lambda *_: None
 bootstrap.PYTHON = Path(sys.executable)

@@ -9,10 +9,10 @@ import pytest
 
 from mtaq.broker.embedded import tables
 from mtaq.broker.embedded.operations import Publish
-from mtaq.localdb.file_locks import RangeLocks
-from mtaq.localdb.sqlite_file import SqliteFile
 from mtaq.model.queue_message import QueueSpec
 from mtaq.storage import catalogue
+from mtaq.storage.sqlite.file import SqliteFile
+from mtaq.storage.sqlite.file_locks import RangeLocks
 
 pytestmark = pytest.mark.compiled
 

@@ -12,8 +12,8 @@ from mtaq.cli import main
 from mtaq.cli.helpers import get_missing_config_warning
 from mtaq.cli.main import COMMANDS, build_full_parser
 from mtaq.config import load
-from mtaq.net.run_directory import register_supervisor
 from mtaq.runtime import exits
+from mtaq.runtime.ipc.run_directory import register_supervisor
 from mtaq.version import __version__
 
 
@@ -71,7 +71,7 @@ def test_command_summaries_match_parser_help():
 def test_help_does_not_import_commands_or_configuration(arguments):
     program = (
         "import sys; from mtaq.cli.main import main; main(sys.argv[1:]);"
-        "print([name for name in sys.modules if name in ('mtaq.config', 'mtaq.cli.run', 'mtaq.state', 'asyncio')])"
+        "print([name for name in sys.modules if name in ('mtaq.config', 'mtaq.cli.run', 'mtaq.rules', 'asyncio')])"
     )
     done = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True, check=True)
     assert done.stdout.splitlines()[-1] == "[]"

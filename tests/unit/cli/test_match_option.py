@@ -2,8 +2,8 @@
 
 import orjson
 
+from mtaq.broker.requeue import QueuedMail
 from mtaq.cli.queue.requeue import parse_match
-from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
 
 

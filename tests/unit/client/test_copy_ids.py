@@ -12,7 +12,7 @@ from mtaq.model.amqp_headers import IMPORT_HEADER
 from mtaq.model.copies import compute_checksum, identify_body
 from mtaq.model.queue_message import INBOX_TYPE
 from mtaq.model.times import to_unix_ms, utc_now
-from mtaq.state.cancellations import Cancellation
+from mtaq.rules.cancellations import Cancellation
 
 MAIL = {"envelope": "ada@example.org", "recipient": "bob@example.com", "mime": "Subject: contract\r\n\r\nSigned.\r\n"}
 NOTIFICATION = "Subject: notice\r\n\r\nA message is being scanned.\r\n"

@@ -7,7 +7,7 @@ import pytest
 from mtaq.config import mailboxes
 from mtaq.config.mailboxes import Archive
 from mtaq.model.address import Address
-from mtaq.smtp.grammar import parse_mailbox
+from mtaq.protocols.smtp.grammar import parse_mailbox
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from mtaq.console.pages.rules import PAGES
 from mtaq.console.pages.view import MENU
 from mtaq.console.rules.editing import format_rule_row
 from mtaq.model.times import utc_now
-from mtaq.state.rules import RULE_TYPES
+from mtaq.rules.types import RULE_TYPES
 
 TYPED = {
     "throttles": [

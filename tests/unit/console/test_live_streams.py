@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from mtaq.console.live import LiveStreams
-from mtaq.telemetry.tasks import BackgroundTasks
+from mtaq.runtime.tasks import BackgroundTasks
 
 
 class BugLog(list):

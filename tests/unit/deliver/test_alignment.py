@@ -11,7 +11,7 @@ from mtaq.deliver.alignment import AlignmentChecker
 from mtaq.deliver.routing.router import build_smarthost_route
 from mtaq.deliver.routing.sender import is_sender_fixed
 from mtaq.model.dns import DnsAnswer, DnsStatus
-from mtaq.state.rules.route import default_route
+from mtaq.rules.types.route import default_route
 
 
 async def may_break(tags, headers="From: a@example.org", sender="example.org", new="other.test", signers=()):

@@ -13,17 +13,17 @@ from hypothesis import strategies as st
 
 from mtaq.deliver.attempt_result import AttemptResult, PeerInfo, result_from_reply
 from mtaq.deliver.bounces import DsnMessage, build_dsn, plan_dsn, select_dsn_type
-from mtaq.deliver.claimed import ClaimedMessage
 from mtaq.deliver.classify import build_outcome
 from mtaq.deliver.delays.schedule import Schedule
-from mtaq.deliver.journal_codec import decode_outcome, encode_entry
 from mtaq.model.copies import identify_body
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.outcome import AttemptOutcome
 from mtaq.model.reply import Reply
-from mtaq.reports import parse_report
+from mtaq.protocols.reports import parse_report
+from mtaq.storage.journal.claimed import ClaimedMessage
+from mtaq.storage.journal.codec import decode_outcome, encode_entry
 from tests.support.delivery import NAMES, START, options, outbox_json
 
 pytestmark = pytest.mark.compiled

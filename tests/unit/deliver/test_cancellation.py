@@ -2,11 +2,11 @@
 
 import pytest
 
-from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.model.amqp_headers import ARRIVED_HEADER, CANCELLED_HEADER
 from mtaq.model.times import format_time
-from mtaq.state.rules.pause import Pause
-from mtaq.state.scopes import Scope
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.pause import Pause
+from mtaq.storage.idempotency.local import IdempotencyKeys
 from tests.integration.deliver.test_outcomes import order, relay
 from tests.support.delivery import START, outbox_json, set_rules
 from tests.support.fake_mx import Script

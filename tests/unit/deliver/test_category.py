@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from reference.schema import CATEGORIES
 
+from mtaq.cli.sink.script import PROVIDER_REPLIES
 from mtaq.deliver.attempt_result import AttemptResult, result_from_reply
 from mtaq.deliver.category import failure_category, failure_scope, last_greylisted_ip
 from mtaq.model.outcome import ResultCode, State
 from mtaq.model.reply import Reply
-from mtaq.reports.categories import categorize_reply
-from mtaq.sink.script import PROVIDER_REPLIES
+from mtaq.protocols.reports.categories import categorize_reply
 from tests.support.cost import assert_linear_time
 
 pytestmark = pytest.mark.compiled

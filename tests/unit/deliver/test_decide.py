@@ -12,14 +12,14 @@ import orjson
 import pytest
 
 from mtaq.deliver.attempt_result import AttemptResult, PeerInfo, result_from_reply
-from mtaq.deliver.claimed import read_delivery
 from mtaq.deliver.decide import decide_outcome
-from mtaq.deliver.delays.parking import Postponed
 from mtaq.deliver.preparation import DeliveryAttempt, NotDue
 from mtaq.deliver.routing.reroute import Rerouted
 from mtaq.model.outcome import Deferred, Delivered, Failed, Outcome, Parked
+from mtaq.model.parking import Postponed
 from mtaq.model.reply import Reply
 from mtaq.model.times import format_time
+from mtaq.storage.journal.claimed import read_delivery
 from tests.support.delivery import NAMES, START, options, outbox_json
 
 pytestmark = pytest.mark.compiled

@@ -8,12 +8,12 @@ import pytest
 
 from mtaq.deliver.attempt_result import AttemptResult, PeerInfo
 from mtaq.deliver.recipient_privacy import separate_results
-from mtaq.smtp.client_session import ClientSession
-from mtaq.state.rows import to_json
-from mtaq.state.rule import declared_arguments
-from mtaq.state.rules.route import RouteRule
+from mtaq.protocols.smtp.client_session import ClientSession
+from mtaq.rules.rows import to_json
+from mtaq.rules.rule import declared_arguments
+from mtaq.rules.types.route import RouteRule
 from mtaq.telemetry.transcript import RECEIVED, SENT
-from tests.unit.smtp.test_client_session import BOB, CEM, DAN, EHLO, begun, codes, sent
+from tests.unit.protocols.smtp.test_client_session import BOB, CEM, DAN, EHLO, begun, codes, sent
 
 pytestmark = pytest.mark.compiled
 

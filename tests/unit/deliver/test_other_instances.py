@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.deliver.other_instances import PEER_RETENTION_S, PeerInstances
+from mtaq.storage.journal.other_instances import PEER_RETENTION_S, PeerInstances
 
 pytestmark = pytest.mark.compiled
 

@@ -9,7 +9,7 @@ import struct
 import pytest
 
 from mtaq.deliver.routing import offline
-from mtaq.state.rules.source import Source
+from mtaq.rules.types.source import Source
 from tests.support.delivery import START, DeliveryHarness, options, outbox_json, set_rules
 from tests.support.fake_mx import FakeMx
 from tests.support.ports import free_port

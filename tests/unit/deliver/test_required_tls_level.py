@@ -13,8 +13,8 @@ from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.routing.router import Route
 from mtaq.model.dns import MxHost
 from mtaq.model.outbox import decode_outbox
-from mtaq.state.rules.tls import TlsLevel, TlsRuleSecurity
-from mtaq.state.scopes import Scope
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.tls import TlsLevel, TlsRuleSecurity
 from tests.support.delivery import outbox_json
 from tests.support.rules import about
 

@@ -10,9 +10,9 @@ import pytest
 from mtaq.deliver.attempt_result import AttemptResult, PeerInfo
 from mtaq.deliver.rules import DeliveryPath, DeliveryRules
 from mtaq.model.outbox import decode_outbox
-from mtaq.state.replies import ReplyPattern
-from mtaq.state.rules.flood import FloodPattern
-from mtaq.state.rules.throttle import Limits
+from mtaq.rules.replies import ReplyPattern
+from mtaq.rules.types.flood import FloodPattern
+from mtaq.rules.types.throttle import Limits
 from mtaq.telemetry.events import EventLog
 from tests.support.delivery import START, Lines, live_rules, set_rules
 

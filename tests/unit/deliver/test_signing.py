@@ -20,21 +20,21 @@ from mtaq.deliver.intake import build_transaction, parse_envelope
 from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.signing_keys import SigningKeyCache
-from mtaq.mailauth.arc import check_arc
-from mtaq.mailauth.arc_chain import find_chain
-from mtaq.mailauth.arc_seal import build_arc_set
-from mtaq.mailauth.dkim import check_dkim, find_signatures
-from mtaq.mailauth.dkim_message import SignedMessage
-from mtaq.mailauth.dkim_sign import Signer
-from mtaq.mailauth.dkim_sign_key import UnusableKey
-from mtaq.mailauth.dkim_tags import parse_tags
 from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery
 from mtaq.model.errors import LocalProtocolError
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import decode_outbox, encode_outbox, encode_result
-from mtaq.smtp.client_commands import PeerExtensions, Transaction, find_incompatibility
-from mtaq.smtp.client_session import ClientSession
-from mtaq.state.rules.dkim import DkimKey, parse_key_fields
+from mtaq.protocols.mailauth.arc import check_arc
+from mtaq.protocols.mailauth.arc_chain import find_chain
+from mtaq.protocols.mailauth.arc_seal import build_arc_set
+from mtaq.protocols.mailauth.dkim import check_dkim, find_signatures
+from mtaq.protocols.mailauth.dkim_message import SignedMessage
+from mtaq.protocols.mailauth.dkim_sign import Signer
+from mtaq.protocols.mailauth.dkim_sign_key import UnusableKey
+from mtaq.protocols.mailauth.dkim_tags import parse_tags
+from mtaq.protocols.smtp.client_commands import PeerExtensions, Transaction, find_incompatibility
+from mtaq.protocols.smtp.client_session import ClientSession
+from mtaq.rules.types.dkim import DkimKey, parse_key_fields
 from mtaq.telemetry.events import EventLog
 from tests.support.delivery import NAMES, Lines, options
 from tests.support.keys import ed25519_pem, ed25519_record, rsa_pem, rsa_record, signing_key

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.deliver.delays.requeue import QueuedMail
+from mtaq.broker.requeue import QueuedMail
 from mtaq.model.amqp_headers import HEADERS
 from mtaq.model.copies import identify_body
 from mtaq.model.legacy_ids import legacy_journal_key, list_former_keys

@@ -17,14 +17,14 @@ from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, PeerInfo, result_from_reply
 from mtaq.deliver.classify import build_outcome
 from mtaq.deliver.delays.schedule import Schedule
-from mtaq.mime.extract import extracted
 from mtaq.model.codec import CONTENT_PROPERTIES, STORED_PROPERTIES
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import decode_outbox, encode_outbox, encode_result
 from mtaq.model.reply import Reply
 from mtaq.model.stored_key import StoredKey, parse_key
-from mtaq.reports import categories
+from mtaq.protocols.mime.extract import extracted
+from mtaq.protocols.reports import categories
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 TEXT = b"From: ada@example.org\r\nTo: grace@example.com\r\nSubject: hello\r\n\r\nit works\r\n"

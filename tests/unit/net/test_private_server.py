@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.net.control_socket import start_private_server
+from mtaq.runtime.ipc.control_socket import start_private_server
 
 
 async def test_closing_unix_server_logs_no_socket_removal_error(

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from mtaq.mailauth.origin import Origin
-from mtaq.mailauth.spam import SpamResult
 from mtaq.model.address import Address
 from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery, DnsStatus
+from mtaq.protocols.mailauth.origin import Origin
+from mtaq.protocols.mailauth.spam import SpamResult
 from tests.unit.receive.fakes import NOW
 
 #: DNS records under which the envelope sender, the author and the client all pass.

@@ -10,19 +10,19 @@ from typing import Any
 from mtaq.broker.port import Broker
 from mtaq.config import Settings, load
 from mtaq.limits.memory import MemoryBudget
-from mtaq.localdb.logins import LoginFailureStore
+from mtaq.limits.slots import ConnectionSlots
 from mtaq.model.address import Address
 from mtaq.model.errors import NoSuchDomain
 from mtaq.model.message import ConnectionInfo
 from mtaq.model.queue_message import BrokerState, QueueMessage
-from mtaq.net.slots import ConnectionSlots
+from mtaq.receive.auth.authenticator import Authenticator
 from mtaq.receive.connection_services import ServerResources
 from mtaq.receive.domains import DomainCheck
 from mtaq.receive.message import SessionContext
 from mtaq.receive.policy import PortPolicy
 from mtaq.receive.rejected_mail import RejectedMailSaver
-from mtaq.smtpauth.authenticator import Authenticator
-from mtaq.state.rules.block import Block
+from mtaq.rules.types.block import Block
+from mtaq.storage.logins.local import LoginFailureStore
 from mtaq.telemetry.events import EventLog
 
 NOW = datetime(2026, 5, 1, 5, 59, 58, tzinfo=UTC)

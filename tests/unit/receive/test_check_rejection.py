@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from mtaq.config.message_checks import RejectingCheck
-from mtaq.mailauth.dmarc import DmarcResult
-from mtaq.mailauth.spam import SpamResult
+from mtaq.protocols.mailauth.dmarc import DmarcResult
+from mtaq.protocols.mailauth.spam import SpamResult
 from mtaq.receive.check_rejection import find_check_rejection
 from mtaq.receive.check_report import CheckReport, InconclusiveResult
 from mtaq.receive.checks import CheckRunner
-from mtaq.spam.rspamd import parse_response
+from mtaq.receive.spam.rspamd import parse_response
 from tests.unit.receive.checking import CONTENT, HAM, ORIGIN, SPAM, Dns
 from tests.unit.receive.fakes import event_log
 

@@ -9,10 +9,10 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from mtaq.dns.budget import BoundedLookup
-from mtaq.mailauth.dkim import MAX_SIGNATURES
 from mtaq.model.address import Address
 from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery
+from mtaq.protocols.dns.budget import BoundedLookup
+from mtaq.protocols.mailauth.dkim import MAX_SIGNATURES
 from mtaq.receive.checks import CheckRunner
 from tests.unit.receive.checking import ORIGIN, Dns
 from tests.unit.receive.fakes import event_log

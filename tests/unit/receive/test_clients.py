@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from mtaq.localdb.logins import LoginFailureStore
 from mtaq.model.message import ConnectionInfo
+from mtaq.protocols.smtp import codes
 from mtaq.receive.clients import MAX_ABUSIVE_SESSIONS, AbuseTracker, is_abuse
-from mtaq.smtp import codes
+from mtaq.storage.logins.local import LoginFailureStore
 from tests.unit.receive.fakes import Counts, State
 
 pytestmark = pytest.mark.compiled

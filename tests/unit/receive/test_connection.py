@@ -10,9 +10,9 @@ import pytest
 
 from mtaq.model.login import AuthVerdict
 from mtaq.model.message import TlsInfo
+from mtaq.protocols.smtp.scram import ScramKeys
 from mtaq.receive.policy import PortPolicy
 from mtaq.receive.proxy import ProxyHeader
-from mtaq.smtp.scram import ScramKeys
 from tests.unit.receive.fakes import policy
 from tests.unit.receive.harness import TRANSACTION, Harness
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from mtaq.protocols.smtp import codes
 from mtaq.receive import connection
 from mtaq.receive.connection import SmtpConnection
-from mtaq.smtp import codes
 from tests.unit.receive.fakes import policy
 from tests.unit.receive.harness import Client, Harness
 

@@ -14,11 +14,11 @@ import pytest
 from mtaq.model.decision import Decision, accept, defer, drop, reject
 from mtaq.model.login import AuthVerdict
 from mtaq.model.message import TlsInfo
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.scram import ScramKeys
 from mtaq.receive import connection as connections
 from mtaq.receive.connection import SmtpConnection
 from mtaq.receive.policy import PortPolicy
-from mtaq.smtp import codes
-from mtaq.smtp.scram import ScramKeys
 from tests.unit.receive.fakes import policy
 from tests.unit.receive.harness import Client, Harness
 

@@ -9,9 +9,9 @@ import pytest
 
 from mtaq.model.address import Address
 from mtaq.model.decision import Decision, accept, defer, drop, reject
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive.decisions import call_message_hooks
 from mtaq.receive.message import MessageDropped, MessageRejected, ReceivedMessage, SessionContext
-from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.fakes import NOW, facts, policy
 
 pytestmark = pytest.mark.compiled

@@ -11,12 +11,12 @@ import pytest
 from mtaq.model.address import Address
 from mtaq.model.decision import Decision, accept, defer, reject
 from mtaq.model.reply import Reply
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.server_events import Mail, MailTransaction, Rcpt
 from mtaq.receive.domains import DomainCheck
 from mtaq.receive.envelope import EnvelopeHandler, ReplyOrCoroutine
 from mtaq.receive.message import SessionContext
 from mtaq.receive.policy import PortPolicy
-from mtaq.smtp import codes
-from mtaq.smtp.server_events import Mail, MailTransaction, Rcpt
 from tests.unit.receive.fakes import Counts, Domains, ManualBroker, Names, State, event_log, facts, no_evidence, policy
 
 pytestmark = pytest.mark.compiled

@@ -14,10 +14,10 @@ from mtaq.model.address import Address
 from mtaq.model.decision import Decision, accept
 from mtaq.model.errors import BrokerUnavailable, UnconfirmedPublish
 from mtaq.model.queue_message import INBOX_TYPE
+from mtaq.protocols.smtp.grammar import parse_mailbox
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive.intake import Intake, IntakeOptions, build_accepted_reply
 from mtaq.receive.message import ReceivedMessage
-from mtaq.smtp.grammar import parse_mailbox
-from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.fakes import NOW, ManualBroker, State, event_log, facts, no_evidence, policy
 
 pytestmark = pytest.mark.compiled

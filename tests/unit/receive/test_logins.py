@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from mtaq.limits.clients import client_key
-from mtaq.localdb.logins import LoginFailureStore
 from mtaq.model.login import AuthVerdict
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.scram import ScramKeys, make_fake_keys
+from mtaq.protocols.smtp.server_events import PasswordLogin, ScramFinished, ScramKeysRequest
 from mtaq.receive.clients import AbuseTracker
 from mtaq.receive.logins import AuthHandler
 from mtaq.receive.message import SessionContext
-from mtaq.smtp import codes
-from mtaq.smtp.scram import ScramKeys, make_fake_keys
-from mtaq.smtp.server_events import PasswordLogin, ScramFinished, ScramKeysRequest
+from mtaq.storage.logins.local import LoginFailureStore
 from tests.unit.receive.fakes import Counts, Lines, State, event_log, facts, policy
 
 pytestmark = pytest.mark.compiled

@@ -8,9 +8,9 @@ import pytest
 
 from mtaq.model.address import Address
 from mtaq.model.errors import BadMessage
+from mtaq.protocols.smtp.dsn import RecipientDsn
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive.message import ReceivedMessage
-from mtaq.smtp.dsn import RecipientDsn
-from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.fakes import NOW, facts, policy
 
 pytestmark = pytest.mark.compiled

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from mtaq.model.address import Address
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive.message import ReceivedMessage, encode_inbox
-from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.fakes import NOW, facts, policy
 
 pytestmark = pytest.mark.compiled

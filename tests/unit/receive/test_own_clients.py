@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from mtaq.model.address import Address
+from mtaq.protocols.smtp.dsn import RecipientDsn
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive.message import merge_recipients
-from mtaq.smtp.dsn import RecipientDsn
-from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.fakes import policy
 
 pytestmark = pytest.mark.compiled

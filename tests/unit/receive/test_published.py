@@ -13,12 +13,12 @@ from reference.inbox import INBOX
 from mtaq.model.address import Address
 from mtaq.model.message import ClientCertificate, SpoolFileInfo, TlsInfo
 from mtaq.model.outbox import decode_outbox
+from mtaq.protocols.smtp import codes
+from mtaq.protocols.smtp.dsn import RecipientDsn
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive.intake import Intake, IntakeOptions
 from mtaq.receive.message import MessageRejected, SessionContext
 from mtaq.receive.properties import HEADER_SPECS
-from mtaq.smtp import codes
-from mtaq.smtp.dsn import RecipientDsn
-from mtaq.smtp.server_events import MailTransaction
 from tests.unit.model.test_schema import problems, undescribed
 from tests.unit.receive.fakes import NOW, ManualBroker, State, event_log, facts, no_evidence, policy
 

@@ -8,10 +8,10 @@ import orjson
 import pytest
 
 from mtaq.model.address import Address
+from mtaq.protocols.smtp import codes
 from mtaq.receive import rejected_mail as module
 from mtaq.receive.message import MessageRejected
 from mtaq.receive.rejected_mail import JSON_OVERHEAD_BYTES, RejectedMailSaver
-from mtaq.smtp import codes
 from tests.unit.receive.fakes import NOW, ManualBroker, facts, policy
 
 pytestmark = pytest.mark.compiled

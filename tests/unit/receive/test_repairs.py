@@ -10,10 +10,10 @@ import orjson
 import pytest
 
 from mtaq.model.address import Address
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive.checks import CheckRunner
 from mtaq.receive.message import ReceivedMessage
 from mtaq.receive.steps import build_trace_headers, run_checks
-from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.checking import CONTENT, Dns
 from tests.unit.receive.fakes import NOW, ManualBroker, event_log, facts, policy
 from tests.unit.receive.test_intake import GRACE, intake

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from mtaq.protocols.smtp import codes
 from mtaq.receive.connection import REPLY_BATCHING_THRESHOLD
-from mtaq.smtp import codes
 from tests.unit.receive.harness import Harness
 
 pytestmark = pytest.mark.compiled

@@ -10,11 +10,11 @@ import pytest
 
 from mtaq.model.address import Address
 from mtaq.model.queue_message import INBOX_TYPE, REPORT_TYPE
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive import reports
 from mtaq.receive.intake import Intake, IntakeOptions
-from mtaq.smtp.server_events import MailTransaction
+from tests.unit.protocols.reports.mails import AGGREGATE, aggregate_mail, dsn_mail
 from tests.unit.receive.fakes import NOW, PromptBroker, State, event_log, facts, no_evidence, policy
-from tests.unit.reports.mails import AGGREGATE, aggregate_mail, dsn_mail
 
 pytestmark = pytest.mark.compiled
 

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.localdb.quotas import QuotaStore
 from mtaq.model.address import Address
 from mtaq.model.errors import BrokerUnavailable
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive.intake import Intake, IntakeOptions
 from mtaq.receive.senders import SenderGuard
-from mtaq.smtp.server_events import MailTransaction
-from mtaq.state.rule_set import build_live_rules
-from mtaq.state.rules.sender import SenderPermission
+from mtaq.rules.rule_set import build_live_rules
+from mtaq.rules.types.sender import SenderPermission
+from mtaq.storage.quotas.local import QuotaStore
 from tests.unit.receive.fakes import NOW, ManualBroker, State, event_log, facts, no_evidence, policy
 
 pytestmark = pytest.mark.compiled

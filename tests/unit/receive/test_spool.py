@@ -17,10 +17,10 @@ import pytest
 
 from mtaq.config.spool import SpoolOptions
 from mtaq.model.reply import Reply
+from mtaq.protocols.smtp import codes
 from mtaq.receive import spool as spool_module
 from mtaq.receive.spool import SpoolWatcher
 from mtaq.receive.spool_directory import FileStillChanging, SpoolDirectory, SpooledMessage
-from mtaq.smtp import codes
 from mtaq.telemetry.events import EventLog
 from tests.support.waiting import MAX_WAIT_S, until
 

@@ -9,16 +9,16 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from mtaq.mailauth.authres_forged import remove_forged_results
 from mtaq.model.address import Address
 from mtaq.model.codec import decode_content
 from mtaq.model.decision import Decision, accept
 from mtaq.model.reply import Reply
+from mtaq.protocols.mailauth.authres_forged import remove_forged_results
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive import steps
 from mtaq.receive.checks import CheckRunner
 from mtaq.receive.intake import Intake, IntakeOptions
 from mtaq.receive.policy import PortPolicy
-from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.checking import SPAM, Dns, Filter
 from tests.unit.receive.fakes import NOW, Names, PromptBroker, State, event_log, facts, no_evidence, policy, settings
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from mtaq.model.address import Address
+from mtaq.protocols.smtp.server_events import MailTransaction
 from mtaq.receive.checks import CheckRunner
 from mtaq.receive.message import ReceivedMessage
 from mtaq.receive.steps import build_trace_headers
-from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.checking import CONTENT, ORIGIN, Dns
 from tests.unit.receive.fakes import NOW, event_log, facts, policy
 

@@ -8,17 +8,20 @@ from datetime import timedelta
 
 import pytest
 
-from mtaq.cluster import ip_owners, journal_gaps, quota_tables
+from mtaq.cli.sink import record
 from mtaq.config.table import OPTIONS
 from mtaq.console.auth import sessions
 from mtaq.console.stats import report_counts, site_hours
 from mtaq.deliver.tls import mta_sts_store, reports, session_counts
 from mtaq.feedback import service
-from mtaq.localdb import api_requests, journal
-from mtaq.sink import record
-from mtaq.state import audit_log, cancellations, refresh_tokens, store
+from mtaq.rules import audit_log, cancellations, refresh_tokens, store
 from mtaq.storage import catalogue
+from mtaq.storage.api_requests import local as api_requests
 from mtaq.storage.items import SCHEMA_DIRECTORY, Location, SchemaFile
+from mtaq.storage.journal import file as journal
+from mtaq.storage.journal import gaps as journal_gaps
+from mtaq.storage.postgresql import ip_owners
+from mtaq.storage.quotas import tables as quota_tables
 from tests.support.catalogue import DATABASES
 from tests.support.sources import SOURCES, parse_file
 

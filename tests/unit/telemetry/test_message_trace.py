@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from mtaq.model.amqp_headers import IMPORT_HEADER
-from mtaq.telemetry.history import EventDetail, build_entry
+from mtaq.storage.history.writer import EventDetail, build_entry
 from mtaq.telemetry.message_trace import build_traces
 from mtaq.telemetry.status_text import format_ordinal
 

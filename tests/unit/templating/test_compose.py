@@ -12,9 +12,9 @@ from typing import Any
 import orjson
 import pytest
 
-from mtaq.mime.words import decode_words
 from mtaq.model.errors import BadMessage
 from mtaq.model.outbox import decode_outbox
+from mtaq.protocols.mime.words import decode_words
 from mtaq.templating.compose import compose_mime
 from mtaq.templating.render import render_message
 from mtaq.templating.texts import TextRenderer

@@ -21,14 +21,14 @@ import orjson
 
 from mtaq.client import encoding
 from mtaq.config.storage import StorageOptions, parse_storage_address
-from mtaq.state import cancellations
-from mtaq.state.replies import ReplyPattern
-from mtaq.state.rule_set import build_index
-from mtaq.state.rules.pause import Pause
-from mtaq.state.rules.response import ResponsePattern
-from mtaq.state.scopes import Scope
-from mtaq.store.content import open_message_store
-from mtaq.store.directory import prepare_directory
+from mtaq.rules import cancellations
+from mtaq.rules.replies import ReplyPattern
+from mtaq.rules.rule_set import build_index
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.pause import Pause
+from mtaq.rules.types.response import ResponsePattern
+from mtaq.storage.content.directory import prepare_directory
+from mtaq.storage.content.store import open_message_store
 from tests.support import delivery
 from tests.support.fake_mx import FakeMx, Script
 

@@ -18,9 +18,9 @@ from mtaq.cli.sendmail.message import (
     remove_bcc,
     split_recipients,
 )
-from mtaq.mime.headers import header_end, iter_fields
-from mtaq.mime.recipients import extract_recipients
 from mtaq.model.address import Address
+from mtaq.protocols.mime.headers import header_end, iter_fields
+from mtaq.protocols.mime.recipients import extract_recipients
 
 AUTHOR = Address("ada", "example.org")
 NOW = datetime(2026, 11, 21, 9, 0, tzinfo=UTC)

@@ -15,7 +15,7 @@ from mtaq.config import load
 from mtaq.console.api.idempotency import begin_request
 from mtaq.console.app import create_app
 from mtaq.console.console import Console
-from mtaq.localdb.api_requests import RequestStore, StoredResponse
+from mtaq.storage.api_requests.local import RequestStore, StoredResponse
 from tests.support.waiting import until
 from tests.unit.receive.fakes import event_log
 

@@ -20,7 +20,7 @@ from mtaq.model.copies import identify_body
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.queue_message import INBOX_TYPE, QueueSpec
 from mtaq.model.times import utc_now
-from mtaq.telemetry.pending import PendingMessage, fold_pending, read_history
+from mtaq.storage.history.pending import PendingMessage, fold_pending, read_history
 from mtaq.templating.render import add_link_variable, render_message
 from tests.support.waiting import until
 from tests.unit.receive.fakes import event_log

@@ -27,9 +27,9 @@ from mtaq.console.auth.sessions import SESSION_COOKIE, SESSION_TTL_S, Sessions
 from mtaq.console.console import Console
 from mtaq.console.pages.rules import PAGES
 from mtaq.model.times import utc_now
-from mtaq.state.database import Database
-from mtaq.state.rules import RULE_TYPES
-from mtaq.state.rules.token import hash_token, new_token
+from mtaq.rules.database import Database
+from mtaq.rules.types import RULE_TYPES
+from mtaq.rules.types.token import hash_token, new_token
 from mtaq.telemetry.event_types import MESSAGE_INJECTED
 from tests.unit.receive.fakes import event_log
 

@@ -17,11 +17,11 @@ from mtaq.console.auth.sender_permissions import enforce_sender_permissions
 from mtaq.console.auth.viewer import Viewer, viewer
 from mtaq.console.problems import FieldError
 from mtaq.deliver.intake import build_transaction, parse_envelope
-from mtaq.localdb.quotas import QuotaStore
-from mtaq.mailauth.from_field import find_author_addresses
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.outbox import decode_outbox
-from mtaq.state.rules.sender import SenderPermission
+from mtaq.protocols.mailauth.from_field import find_author_addresses
+from mtaq.rules.types.sender import SenderPermission
+from mtaq.storage.quotas.local import QuotaStore
 from mtaq.templating.render import render_message
 from tests.support.rules import START
 

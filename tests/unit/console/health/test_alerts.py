@@ -17,10 +17,10 @@ from mtaq.console.health.trends import check_trends
 from mtaq.console.mail.digest import build_digest
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.stats.traffic import ProcessStatus
+from mtaq.limits.slots import SLOTS_FILE
 from mtaq.model.queue_message import QueueDepth
-from mtaq.net.slots import SLOTS_FILE
-from mtaq.state.rules.pause import Pause
-from mtaq.state.scopes import Scope
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.pause import Pause
 from tests.support.slot_worker import SlotProcess
 from tests.unit.receive.fakes import event_log
 

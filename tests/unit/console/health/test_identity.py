@@ -9,8 +9,8 @@ import pytest
 from mtaq.config import load
 from mtaq.console.console import Console
 from mtaq.model.times import utc_now
-from mtaq.state.rules import RULE_TYPES
-from mtaq.state.rules.dkim import DkimKey, build_txt_record, generate, parse_key_fields
+from mtaq.rules.types import RULE_TYPES
+from mtaq.rules.types.dkim import DkimKey, build_txt_record, generate, parse_key_fields
 from tests.support.dns_server import DnsServer
 from tests.unit.receive.fakes import event_log
 

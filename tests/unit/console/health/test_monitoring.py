@@ -14,8 +14,8 @@ from prometheus_client import REGISTRY
 
 import mtaq.deliver
 import mtaq.receive
+from mtaq.admin.diagnostics.health.metrics import HEALTH_METRICS
 from mtaq.console.health.monitoring import CONSOLE_METRICS
-from mtaq.diagnostics.health.metrics import HEALTH_METRICS
 
 MONITORING = Path(__file__).parents[4] / "docs" / "monitoring"
 

@@ -24,7 +24,6 @@ from mtaq.broker.embedded.operations import MoveMessages
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import required_queues
 from mtaq.cli.queue.cancel import _find_pending
-from mtaq.cluster.stores import open_stores
 from mtaq.config import Settings, load
 from mtaq.console.auth.viewer import Viewer, viewer
 from mtaq.console.health.expiry import ResourceMonitor
@@ -38,17 +37,18 @@ from mtaq.console.schemas.mail import CancelEffect
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.traffic import TrafficStats
 from mtaq.deliver.cancellation import Candidate, find_cancellation
-from mtaq.localdb.history import HistoryExchange
 from mtaq.model.copies import compute_checksum, format_amqp_id
 from mtaq.model.queue_message import DSN_TYPE, OUTBOX_TYPE, QueueMessage
 from mtaq.model.times import utc_now
+from mtaq.rules.audit_log import Author
+from mtaq.rules.cancellations import CancellationSync
+from mtaq.rules.database import Database
+from mtaq.rules.rule_set import build_live_rules
 from mtaq.runtime.logs import history_directory
-from mtaq.state.audit_log import Author
-from mtaq.state.cancellations import CancellationSync
-from mtaq.state.database import Database
-from mtaq.state.rule_set import build_live_rules
+from mtaq.storage.history.local import HistoryExchange
+from mtaq.storage.history.pending import PendingMessage
+from mtaq.storage.stores import open_stores
 from mtaq.telemetry.event_types import DELIVERY_DEFERRED, DELIVERY_DELIVERED, MESSAGE_ACCEPTED, MESSAGE_INJECTED, Event
-from mtaq.telemetry.pending import PendingMessage
 from mtaq.telemetry.query import parse_query
 
 

@@ -7,9 +7,9 @@ import pytest
 
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.search import find_messages
+from mtaq.storage.history.pending import fold_pending
 from mtaq.telemetry.event_order import order_events
 from mtaq.telemetry.message_trace import build_traces
-from mtaq.telemetry.pending import fold_pending
 
 START = datetime(2026, 5, 1, 12, tzinfo=UTC)
 SHAPE = {"shape": {"properties": {}}}

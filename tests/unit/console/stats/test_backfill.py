@@ -10,7 +10,7 @@ from mtaq.console.stats.backfill import Backfill
 from mtaq.console.stats.replies import ReplyStats
 from mtaq.console.stats.ring_storage import restore, save
 from mtaq.console.stats.traffic import HOUR_S, TrafficStats
-from mtaq.localdb.history import HistoryExchange
+from mtaq.storage.history.local import HistoryExchange
 from mtaq.telemetry.events import format_json_line
 
 SITE, SOURCE = "mx.test", "192.0.2.1"

@@ -13,7 +13,7 @@ from mtaq.console.console import Console
 from mtaq.console.problems import FieldError
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.sites import build_site_details, list_sites
-from mtaq.state.database import StateUnavailable
+from mtaq.rules.database import StateUnavailable
 from mtaq.telemetry.event_types import DELIVERY_DELIVERED
 from mtaq.telemetry.tally import Tally
 from tests.unit.receive.fakes import event_log

@@ -8,9 +8,9 @@ from mtaq.console.pages import charts
 from mtaq.console.schemas import Mark, Rates
 from mtaq.console.stats.timeline import Timeline
 from mtaq.console.stats.traffic import TrafficStats
-from mtaq.state.rules.pause import Pause
-from mtaq.state.rules.throttle import Limits, Throttle
-from mtaq.state.scopes import Scope
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.pause import Pause
+from mtaq.rules.types.throttle import Limits, Throttle
 
 AT = datetime(2026, 5, 1, 12, tzinfo=UTC)
 NOW = AT.timestamp()

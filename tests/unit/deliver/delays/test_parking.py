@@ -7,13 +7,13 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from mtaq.deliver.delays.parking import (
+from mtaq.model.amqp_headers import DELAY
+from mtaq.model.parking import (
     ParkingState,
     Postponed,
     build_parking_headers,
     parse_parking_headers,
 )
-from mtaq.model.amqp_headers import DELAY
 
 pytestmark = pytest.mark.compiled
 

@@ -8,19 +8,19 @@ from typing import Any
 
 import pytest
 
-from mtaq.deliver.delays.parking import build_parking_headers
 from mtaq.deliver.delays.release import ReleasePolicy
 from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.limiter import PathLimiter
 from mtaq.model.outbox import decode_outbox
-from mtaq.state.rules.pause import Pause
-from mtaq.state.rules.throttle import Limits, Throttle, compute_limits
-from mtaq.state.scopes import DeliveryPath, Scope
+from mtaq.model.parking import build_parking_headers
+from mtaq.rules.scopes import DeliveryPath, Scope
+from mtaq.rules.types.pause import Pause
+from mtaq.rules.types.throttle import Limits, Throttle, compute_limits
 from mtaq.telemetry.events import EventLog
 from tests.support.counters import new_counters
 from tests.support.delivery import START, Clock, Lines, live_rules, options, set_rules
-from tests.unit.deliver.delays.test_requeue import DelayedMessage
+from tests.unit.broker.test_requeue import DelayedMessage
 
 pytestmark = pytest.mark.compiled
 

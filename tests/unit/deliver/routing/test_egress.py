@@ -9,7 +9,7 @@ import pytest
 
 from mtaq.deliver.routing.egress import SourceIps, choose_sources
 from mtaq.model.message import OutboxMessage
-from mtaq.state.rules.pool import Pool, PoolMember
+from mtaq.rules.types.pool import Pool, PoolMember
 
 pytestmark = pytest.mark.compiled
 

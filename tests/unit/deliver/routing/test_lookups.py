@@ -8,9 +8,9 @@ from collections import Counter
 
 import pytest
 
-from mtaq.deliver.delays.parking import Postponed
 from mtaq.deliver.routing import lookups
 from mtaq.deliver.routing.lookups import MAX_WAITING_PER_DOMAIN, SlowLookupLimiter
+from mtaq.model.parking import Postponed
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.compiled

@@ -9,7 +9,7 @@ import pytest
 from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.routing.refresh_token import RefreshToken
 from mtaq.model.times import utc_now
-from mtaq.state.refresh_tokens import LEASE, RefreshTokenStore
+from mtaq.rules.refresh_tokens import LEASE, RefreshTokenStore
 
 LOGIN = OAuth2Login(user="ann@example.com", refresh_token="configured")
 

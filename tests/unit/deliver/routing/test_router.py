@@ -11,7 +11,7 @@ from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.routing.router import MAX_HOSTS, MAX_TARGETS, Router
 from mtaq.model.dns import MxHost
 from mtaq.model.errors import NoSuchDomain, ResolverTimeout
-from mtaq.state.rules.dns_override import DnsOverride, OverrideHost
+from mtaq.rules.types.dns_override import DnsOverride, OverrideHost
 from tests.support.delivery import START, FakeResolver, live_rules, network_context, options, set_rules
 
 pytestmark = pytest.mark.compiled

@@ -16,14 +16,14 @@ from mtaq.console.rules.editing import build_rule, format_rule_row
 from mtaq.deliver.routing.limits import possible_limits, route_limits
 from mtaq.deliver.routing.router import Route, build_smarthost_route
 from mtaq.deliver.routing.sender import replace_sender
-from mtaq.smtp.client_commands import Transaction
-from mtaq.state.database import Database
-from mtaq.state.rule import get_rule_arguments, restore_secrets
-from mtaq.state.rules import RULE_TYPES
-from mtaq.state.rules.flood import find_flood_pattern
-from mtaq.state.rules.route import RouteRule, default_route, match_route
-from mtaq.state.rules.throttle import Limits, Throttle
-from mtaq.state.scopes import DeliveryPath, Scope
+from mtaq.protocols.smtp.client_commands import Transaction
+from mtaq.rules.database import Database
+from mtaq.rules.rule import get_rule_arguments, restore_secrets
+from mtaq.rules.scopes import DeliveryPath, Scope
+from mtaq.rules.types import RULE_TYPES
+from mtaq.rules.types.flood import find_flood_pattern
+from mtaq.rules.types.route import RouteRule, default_route, match_route
+from mtaq.rules.types.throttle import Limits, Throttle
 from tests.support.cli import run_cli
 from tests.support.rules import about, rule_set
 

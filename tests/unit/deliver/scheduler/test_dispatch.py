@@ -10,7 +10,6 @@ from itertools import pairwise
 import pytest
 
 from mtaq.deliver.attempt_result import AttemptResult
-from mtaq.deliver.delays.parking import ParkingState, Postponed
 from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler import connection_limiter, dispatch, pool, ready
@@ -21,9 +20,10 @@ from mtaq.deliver.tls.policy import TlsRequirement
 from mtaq.model.address import Address
 from mtaq.model.dns import MxHost
 from mtaq.model.errors import ShuttingDown
-from mtaq.smtp.client_commands import PeerExtensions, Transaction
-from mtaq.state.rules.throttle import EffectiveLimits, Limit
-from mtaq.state.rules.warm_up import DailyCap
+from mtaq.model.parking import ParkingState, Postponed
+from mtaq.protocols.smtp.client_commands import PeerExtensions, Transaction
+from mtaq.rules.types.throttle import EffectiveLimits, Limit
+from mtaq.rules.types.warm_up import DailyCap
 from tests.support.counters import new_counters
 from tests.support.delivery import START, FakeSlots, options
 from tests.support.waiting import until

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.deliver.scheduler.limiter import MINUTE_S, PathLimiter
-from mtaq.state.rules.throttle import NO_LIMITS, EffectiveLimits, Limit
-from mtaq.state.rules.warm_up import DailyCap
+from mtaq.rules.types.throttle import NO_LIMITS, EffectiveLimits, Limit
+from mtaq.rules.types.warm_up import DailyCap
 from tests.support.counters import new_counters
 
 pytestmark = pytest.mark.compiled

@@ -9,7 +9,6 @@ import time
 
 import pytest
 
-from mtaq.deliver.delays.parking import ParkingState
 from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler import ready
 from mtaq.deliver.scheduler.connection_limiter import ConnectionLimiter
@@ -18,8 +17,9 @@ from mtaq.deliver.scheduler.limiter import PathLimiter
 from mtaq.deliver.scheduler.pool import ConnectionPool
 from mtaq.deliver.scheduler.ready import ConnectionGroup, Job, ReadyQueue
 from mtaq.deliver.tls.policy import TlsRequirement
-from mtaq.smtp.client_commands import Transaction
-from mtaq.state.rules.throttle import NO_LIMITS
+from mtaq.model.parking import ParkingState
+from mtaq.protocols.smtp.client_commands import Transaction
+from mtaq.rules.types.throttle import NO_LIMITS
 from tests.support.counters import new_counters
 from tests.support.delivery import START, FakeSlots
 

@@ -18,8 +18,8 @@ from mtaq.deliver.tls.session import AppliedPolicy, TlsSession
 from mtaq.model.address import Address
 from mtaq.model.dns import DnsAnswer, DnsQuery, DnsStatus, MxHost, Resolved
 from mtaq.model.errors import ResolverTimeout
-from mtaq.smtp.client_commands import Transaction
-from mtaq.state.rules.tls import TlsRuleSecurity
+from mtaq.protocols.smtp.client_commands import Transaction
+from mtaq.rules.types.tls import TlsRuleSecurity
 
 pytestmark = pytest.mark.compiled
 

@@ -15,8 +15,8 @@ from mtaq.deliver.tls.session import AppliedPolicy, ResultType, TlsSession
 from mtaq.deliver.tls.session_counts import TlsSessionCounter, read_counts
 from mtaq.model.dns import DnsAnswer, DnsQuery, DnsStatus
 from mtaq.model.outbox import decode_outbox
-from mtaq.reports import parse_report
-from mtaq.reports.tlsrpt_compose import Submitter
+from mtaq.protocols.reports import parse_report
+from mtaq.protocols.reports.tlsrpt_compose import Submitter
 from mtaq.telemetry.events import EventLog
 from tests.support.delivery import Clock, FakeQueues, Lines
 

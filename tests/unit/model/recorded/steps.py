@@ -16,14 +16,14 @@ import orjson
 
 from mtaq.admin.dead_letters import requeue_dead
 from mtaq.admin.queue_export import format_export_line, parse_export_line, publish_exported
+from mtaq.broker.requeue import QueuedMail, mark_for_requeue
 from mtaq.cli.queue.move import _copy_as_redelivered
 from mtaq.client import BadMessage, DeliveryResult, Message, Queues, consumption
-from mtaq.deliver.delays.parking import parse_parking_headers
-from mtaq.deliver.delays.requeue import QueuedMail, mark_for_requeue
+from mtaq.model.parking import parse_parking_headers
 from mtaq.model.queue_message import ScanCounts
-from mtaq.state.rules.pause import Pause
-from mtaq.state.rules.throttle import Limits, Throttle
-from mtaq.state.scopes import Scope
+from mtaq.rules.scopes import Scope
+from mtaq.rules.types.pause import Pause
+from mtaq.rules.types.throttle import Limits, Throttle
 from tests.support.delivery import NAMES, START, DeliveryHarness, options, outbox_json, set_rules
 from tests.support.fake_mx import FakeMx, Script
 

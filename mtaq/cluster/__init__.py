@@ -1,1 +1,0 @@
-"""State that several hosts share through PostgreSQL, so that they behave as one relay."""

@@ -1,1 +1,0 @@
-"""Durable state on one host: the journal, claims, idempotency keys, quotas and their SQLite helpers."""

@@ -1,0 +1,1 @@
+"""Mail protocols and formats. They know nothing about queues, rules or stored state."""

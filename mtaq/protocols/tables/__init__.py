@@ -1,0 +1,1 @@
+"""Read CSV files, plain lists and JSON exports as people and other programs save them."""

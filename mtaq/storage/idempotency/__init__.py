@@ -1,0 +1,1 @@
+"""The idempotency keys of messages, on one host or across a cluster."""

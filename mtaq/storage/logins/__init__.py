@@ -1,0 +1,1 @@
+"""Counts of failed logins, on one host or across a cluster."""

@@ -1,0 +1,1 @@
+"""Recipient counts for sender quotas, on one host or across a cluster."""

@@ -1,1 +1,0 @@
-"""Renderers for the reference pages, JSON Schemas and man page, which ``scripts/generate`` writes."""
