@@ -12,7 +12,7 @@ import pytest
 
 from mtaq.storage import catalogue
 from mtaq.storage.items import Location
-from tests.integration.deliver.test_feedback import SITECUSTOMIZE, dsn, receive, run
+from tests.integration.deliver.test_feedback import dsn, receive, run
 from tests.support.catalogue import DATABASES
 from tests.support.guide import blocks, section
 from tests.support.instance import Relay, Sink
@@ -36,10 +36,7 @@ def run_script(script: str, root: Path) -> None:
 
 
 @pytest.mark.peers("sqlite3")
-@pytest.mark.real_startup
-def test_late_bounce_reaches_sender_and_queued_mail_is_sent_after_restoring_online_backup(tmp_path, monkeypatch):
-    (tmp_path / "sitecustomize.py").write_text(SITECUSTOMIZE)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+def test_late_bounce_reaches_sender_and_queued_mail_is_sent_after_restoring_online_backup(tmp_path):
     (tmp_path / "backups").mkdir()
     data, sink = tmp_path / "lib" / "mtaq", Sink(tmp_path)
     relay = Relay(
