@@ -49,6 +49,8 @@ MIN_REDUCED_BATCH = 1_000
 MAX_BATCH_BYTES = 64 * 1024 * 1024
 MIN_BATCH_RECIPIENTS = 100
 
+_UNSOLICITED_REPLY = "the remote server sent an unsolicited reply"
+
 
 @dataclass(slots=True)
 class SendOutcome:
@@ -325,6 +327,10 @@ class _Connection:
         """Send *content* in blocks, and stop early if the server replies or disconnects."""
         if (protocol := self._client.protocol) is None:
             raise aiosmtplib.SMTPServerDisconnected("Connection lost")
+        if surplus := self._get_surplus():
+            for reply in ReplyParser().feed(surplus):
+                return reply
+            raise RemoteProtocolError(_UNSOLICITED_REPLY)
         response = asyncio.create_task(protocol.read_response())
         try:
             for offset in range(0, len(content), BLOCK_BYTES):
@@ -343,7 +349,13 @@ class _Connection:
 
     async def send_command(self, command: bytes, *, success_class: int = 2) -> Reply:
         """Send one command and return the reply: a rejection, or one whose code starts with *success_class*."""
+        if self._get_surplus():
+            raise RemoteProtocolError(_UNSOLICITED_REPLY)
         return await self._read_reply(self._client.execute_command(command.removesuffix(b"\r\n")), success_class)
+
+    def _get_surplus(self) -> bytes:
+        """Return the bytes that arrived with the last reply, which aiosmtplib would take for the next one."""
+        return b"" if self._client.protocol is None else bytes(self._client.protocol._buffer)
 
     async def _read_reply(
         self, response: Awaitable[aiosmtplib.SMTPResponse], success_class: int = 2, timeout_s: float | None = None
@@ -353,6 +365,10 @@ class _Connection:
                 reply = _parse_reply(await response)
         except aiosmtplib.SMTPResponseException as error:
             reply = _parse_reply(error)
+        except OSError:
+            raise
+        except aiosmtplib.SMTPException as error:  # it has not seen STARTTLS in the EHLO reply
+            raise RemoteProtocolError(str(error)) from error
         if reply.code < 400 and reply.code // 100 != success_class:
             raise RemoteProtocolError(f"unexpected {reply.code} reply")
         self.is_closing = reply.code == 421

@@ -95,3 +95,28 @@ async def test_recipient_is_not_sent_if_server_interrupts_content(reply, code):
 async def test_positive_reply_to_data_is_not_taken_as_acceptance():
     outcome, _ = await submit({"DATA": b"250 ok"})
     assert (outcome.accepted, outcome.pending) == (0, [RECIPIENT])
+
+
+@pytest.mark.parametrize("step", ["EHLO", "MAIL", "RCPT", "DATA"])
+async def test_surplus_reply_is_not_taken_as_reply_to_next_step(step):
+    surplus = REPLIES.get(step, b"250 ok") + b"\r\n250 surplus"
+    outcome, received = await submit({step: surplus, "content": b"554 5.7.1 no"})
+    assert (outcome.accepted, outcome.unconfirmed, list(outcome.pending)) == (0, [], [RECIPIENT])
+    assert outcome.failure
+    assert received.splitlines()[-1].startswith(step.encode())
+
+
+async def test_rejection_that_arrives_with_354_stops_content():
+    outcome, received = await submit({"DATA": b"354 go\r\n554 5.7.1 no"})
+    assert (outcome.rejection.code, outcome.unconfirmed, received.endswith(b"DATA\r\n")) == (554, [], True)
+
+
+async def test_acceptance_counts_despite_surplus_reply():
+    outcome, _ = await submit({"content": b"250 ok\r\n421 bye"})
+    assert (outcome.accepted, outcome.pending) == (1, [])
+
+
+async def test_starttls_offered_with_unusual_code_is_a_failure_not_a_crash():
+    outcome, received = await submit({"EHLO": b"251-hi\r\n251 STARTTLS"})
+    assert (list(outcome.pending), b"MAIL" in received) == ([RECIPIENT], False)
+    assert outcome.failure
