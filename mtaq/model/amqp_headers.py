@@ -244,8 +244,9 @@ ORIGIN_HEADER: Final = TextHeader(
 CRASHES_HEADER: Final = IntHeader(
     "crashes", _MOVES - {ISOLATE}, "On a suspect: how often the script has died while processing it alone")
 
-# The RabbitMQ adapter writes these itself, and hides them from all other code.
-PRIORITY_HEADER: Final = IntHeader("priority", set(), "The message's priority, if the AMQP property has another value")
+# The RabbitMQ adapter writes these itself, and hides them from all other code. Elsewhere, `priority` is a
+# publisher's own header.
+PRIORITY_HEADER: Final = IntHeader("priority", _MOVES, "The message's priority, if the AMQP property has another value")
 RENEWED_BY_HEADER: Final = TextHeader("x-mtaq-renewed-by", set(), "The scan that renewed the message's delivery limit")
 # fmt: on
 

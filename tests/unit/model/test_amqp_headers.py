@@ -39,6 +39,14 @@ async def test_failure_is_still_a_failure_after_a_script_error(steps):
     assert read(await follow(await defer_and_flush(), "reject:failure", *steps))["result"] == "failed"
 
 
+@pytest.mark.parametrize("step", ["flush", "move", "requeue", "import"])
+async def test_publishers_own_priority_header_survives_a_move(step):
+    """Only the RabbitMQ adapter gives this name a meaning."""
+    queue = "dead" if step == "requeue" else "outbox"
+    message = Queued(queue, orjson.dumps(outbox_json()), publish_id="1", headers={"priority": "high"})
+    assert (await follow(message, step)).headers.get("priority") == "high"
+
+
 def is_headers(node):
     text = ast.unparse(node)
     return "headers" in text.lower() and not text.startswith("request.")

@@ -92,7 +92,8 @@ def test_recorded_messages_keep_their_copy_ids_and_are_found_under_their_journal
 
 def test_recordings_have_every_header():
     recorded = {name for record in RECORDS.values() for name in record["message"]["headers"]}
-    assert {name for name, header in HEADERS.items() if header.survives} == recorded - {"x-own"}
+    surviving = {name for name, header in HEADERS.items() if header.survives}
+    assert surviving - {"priority"} == recorded - {"x-own"}  # the RabbitMQ adapter hides `priority`
 
 
 @pytest.mark.parametrize("step", STEPS)
