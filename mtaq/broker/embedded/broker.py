@@ -18,7 +18,7 @@ from typing import cast
 
 import orjson
 
-from mtaq.broker.embedded.clock import QueueClock, uptime_s
+from mtaq.broker.embedded.clock import QueueClock
 from mtaq.broker.embedded.operations import (
     BodyPage,
     CountMessages,
@@ -39,6 +39,7 @@ from mtaq.broker.embedded.properties import encode_properties
 from mtaq.broker.embedded.scan import PAGE_SIZE, scan
 from mtaq.broker.embedded.store import FetchedMessages, QueueStore
 from mtaq.broker.port import NO_HEADERS, ScanSelector
+from mtaq.limits.counters import uptime_s
 from mtaq.model.errors import TooLarge
 from mtaq.model.queue_message import (
     URGENT_PRIORITY,

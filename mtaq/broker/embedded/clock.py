@@ -9,17 +9,8 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Callable
-from pathlib import Path
 
-
-def uptime_s() -> float:
-    """Return the seconds since boot, including suspend time."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
-
-
-def boot_id() -> str:
-    """Return the kernel's ID for the current boot."""
-    return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+from mtaq.limits.counters import boot_id, uptime_s
 
 
 class QueueClock:
@@ -31,7 +22,7 @@ class QueueClock:
 
     def synchronize(self, connection: sqlite3.Connection) -> None:
         """Load the shared clock offset, or set it if this is the first call since boot. Requires a transaction."""
-        current_boot_id = boot_id()
+        current_boot_id = boot_id().decode()
         row = connection.execute("SELECT wall_minus_uptime FROM clock WHERE boot = ?", (current_boot_id,)).fetchone()
         if row is None:
             row = (time.time() - self._uptime(),)

@@ -183,21 +183,7 @@ class OperationBatch:
     size: int
     publishes: list[tuple[int, Publish]] = field(default_factory=list)
     settled: list[Settle] = field(default_factory=list)
-    others: list[
-        tuple[
-            int,
-            Declare
-            | StartConsuming
-            | StopConsuming
-            | ReleaseAll
-            | ListMessages
-            | ListQueues
-            | ReadBodies
-            | MoveMessages
-            | RemoveMessages
-            | CountMessages,
-        ]
-    ] = field(default_factory=list)
+    others: list[tuple[int, QueueOperation]] = field(default_factory=list)
 
     @classmethod
     def group(cls, operations: Sequence[QueueOperation]) -> OperationBatch:

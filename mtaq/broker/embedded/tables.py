@@ -267,9 +267,9 @@ def requeue_all_except(connection: sqlite3.Connection, excluded_ids: Iterable[in
     connection.execute(_REQUEUE_ALL_EXCEPT, (owner, _to_json_array(excluded_ids)))
 
 
-def release_due(connection: sqlite3.Connection, now: float) -> bool:
-    """Mark the delayed messages that are due as ready; return whether there were any."""
-    return connection.execute("UPDATE messages SET due_at = NULL WHERE due_at <= ?", (now,)).rowcount > 0
+def release_due(connection: sqlite3.Connection, now: float) -> None:
+    """Mark the delayed messages that are due as ready."""
+    connection.execute("UPDATE messages SET due_at = NULL WHERE due_at <= ?", (now,))
 
 
 def next_due_at(connection: sqlite3.Connection) -> float | None:

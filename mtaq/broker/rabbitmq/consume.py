@@ -316,7 +316,7 @@ class RabbitMQConsumer:
             async with acks.rpc_timeout(RPC_TIMEOUT_S):
                 await channel.basic_qos(prefetch_count=self._prefetch)
                 wire.set_handler(channel.number, DeliveryAssembler(functools.partial(self._receive, acks)).handle_frame)
-                await channel.basic_consume(self.queue, _ignore_delivery, consumer_tag=self._consumer_tag)
+                await channel.basic_consume(self.queue, ignore_delivery, consumer_tag=self._consumer_tag)
 
     def _log_cancellation(self, acks: AckBatcher | None) -> None:
         """Log why the broker cancelled the consumer, unless we stopped or the connection was lost."""
@@ -379,7 +379,7 @@ class RabbitMQConsumer:
             report_error(f"error while handling a message from {self.queue}", error)
 
 
-async def _ignore_delivery(_message: DeliveredMessage) -> None:
+async def ignore_delivery(_message: DeliveredMessage) -> None:
     """Placeholder callback; deliveries are intercepted before they reach aiormq."""
 
 

@@ -8,9 +8,9 @@ from array import array
 from collections.abc import Callable
 from typing import NamedTuple
 
-from aiormq.abc import DeliveredMessage
 from aiormq.channel import Channel
 
+from mtaq.broker.rabbitmq.consume import ignore_delivery
 from mtaq.broker.rabbitmq.deliveries import DeliveryAssembler
 from mtaq.broker.rabbitmq.frames import DELIVER, METHOD, ContentProperties, ack_frame, read_routing_key, requeue_frame
 from mtaq.broker.rabbitmq.ledger import AckLedger, Settlement
@@ -90,7 +90,7 @@ class ScanChannel:
         """Start consuming *queue*."""
         async with self._wire.rpc_timeout(RPC_TIMEOUT_S):
             await self._channel.basic_qos(prefetch_count=self._prefetch)
-            await self._channel.basic_consume(queue, _ignore_delivery, consumer_tag=self._consumer_tag)
+            await self._channel.basic_consume(queue, ignore_delivery, consumer_tag=self._consumer_tag)
 
     async def stop(self) -> None:
         """Cancel the consumer but keep the held messages."""
@@ -219,7 +219,3 @@ class _PendingAcks:
             self._pending_settlements = self._ledger.drain()
         pending, self._pending_settlements, self._ack_count = self._pending_settlements, [], 0
         return pending
-
-
-async def _ignore_delivery(_message: DeliveredMessage) -> None:
-    """Placeholder callback; deliveries are intercepted before they reach aiormq."""

@@ -10,9 +10,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import Protocol
 
-from mtaq.broker.rabbitmq.consume import RabbitMQConsumer, RabbitMQMessage, report_error
+from mtaq.broker.rabbitmq.consume import OnMessage, RabbitMQConsumer, RabbitMQMessage, report_error
 from mtaq.broker.rabbitmq.link import AmqpLink
 from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.model.errors import BrokerUnavailable
@@ -60,13 +59,6 @@ class UrgentQueues:
         )
 
 
-class ConsumerFactory(Protocol):
-    """Creates a consumer for a single queue."""
-
-    def __call__(self, queue: str, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> RabbitMQConsumer:
-        """Start consuming; see ``Broker.consume``."""
-
-
 class UrgentFirstConsumer:
     """Consumes a queue, and also its urgent queue as soon as that exists."""
 
@@ -74,11 +66,11 @@ class UrgentFirstConsumer:
         self,
         link: AmqpLink,
         urgent_queues: UrgentQueues,
-        create_consumer: ConsumerFactory,
+        create_consumer: Callable[[str, int, OnMessage], RabbitMQConsumer],
         queue: str,
         *,
         prefetch: int,
-        on_message: Callable[[QueueDelivery], None],
+        on_message: OnMessage,
     ) -> None:
         self._link = link
         self._urgent_queues = urgent_queues

@@ -230,11 +230,11 @@ async def test_embedded_queue_releases_delayed_messages_in_due_order_timed_by_sy
 async def test_embedded_queue_times_delayed_messages_by_wall_clock_after_reboot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(queue_clock, "boot_id", lambda: "first boot")
+    monkeypatch.setattr(queue_clock, "boot_id", lambda: b"first boot")
     monkeypatch.setattr(queue_clock.time, "time", lambda: 1_000_000.0)
     async with open_embedded(tmp_path / "q", uptime=lambda: 5000.0) as broker:
         await put(broker, "outbox", "x", delay_s=60)
-    monkeypatch.setattr(queue_clock, "boot_id", lambda: "second boot")
+    monkeypatch.setattr(queue_clock, "boot_id", lambda: b"second boot")
     monkeypatch.setattr(queue_clock.time, "time", lambda: 1_000_061.0)
     async with open_embedded(tmp_path / "q", uptime=lambda: 3.0) as broker:
         await Collector(broker, "outbox").wait(1)
