@@ -69,28 +69,12 @@ class QueueMessage:
     extra_properties: bytes = b""
 
 
-class QueueDelivery(Protocol):
-    """A consumed, unacknowledged message. Call exactly one of ``ack`` and ``requeue``."""
-
-    @property
-    def queue(self) -> str:
-        """The name of the queue that the message was consumed from."""
+class _BrokerMessage(Protocol):
+    """The body and AMQP properties of a message that was read from a queue."""
 
     @property
     def body(self) -> bytes:
         """The JSON object, decompressed."""
-
-    @property
-    def redelivered(self) -> bool:
-        """Whether the broker has delivered this message before, so that it may already have been processed."""
-
-    @property
-    def interruptions(self) -> int | None:
-        """How often a consumer went away without settling the message; ``None`` if a classic queue redelivered it."""
-
-    @property
-    def is_stale(self) -> bool:
-        """Whether the broker connection was lost, so the message cannot be acknowledged and will be redelivered."""
 
     @property
     def type(self) -> str:
@@ -111,6 +95,26 @@ class QueueDelivery(Protocol):
     @property
     def headers(self) -> Mapping[str, str | int | bool]:
         """AMQP headers with scalar values."""
+
+
+class QueueDelivery(_BrokerMessage, Protocol):
+    """A consumed, unacknowledged message. Call exactly one of ``ack`` and ``requeue``."""
+
+    @property
+    def queue(self) -> str:
+        """The name of the queue that the message was consumed from."""
+
+    @property
+    def redelivered(self) -> bool:
+        """Whether the broker has delivered this message before, so that it may already have been processed."""
+
+    @property
+    def interruptions(self) -> int | None:
+        """How often a consumer went away without settling the message; ``None`` if a classic queue redelivered it."""
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the broker connection was lost, so the message cannot be acknowledged and will be redelivered."""
 
     def ack(self) -> None:
         """Acknowledge the message. Never blocks or raises.
@@ -156,36 +160,12 @@ class QueueSpec:
     ttl_s: int = 0
 
 
-class ScannedMessage(Protocol):
+class ScannedMessage(_BrokerMessage, Protocol):
     """A message found while scanning a queue or its delay queues."""
 
     @property
     def queue(self) -> str:
         """The name of the queue that holds the message, which may be a delay queue."""
-
-    @property
-    def body(self) -> bytes:
-        """The JSON object, decompressed."""
-
-    @property
-    def type(self) -> str:
-        """AMQP ``type``, or empty."""
-
-    @property
-    def correlation_id(self) -> str:
-        """Our ``message-id``, or empty."""
-
-    @property
-    def publish_id(self) -> str:
-        """AMQP ``message_id``, or empty."""
-
-    @property
-    def priority(self) -> int:
-        """AMQP ``priority``; 0 when there is none."""
-
-    @property
-    def headers(self) -> Mapping[str, str | int | bool]:
-        """AMQP headers with scalar values."""
 
     @property
     def extra_properties(self) -> bytes:
