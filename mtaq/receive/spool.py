@@ -15,6 +15,7 @@ from mtaq.config.spool import SpoolOptions
 from mtaq.model.reply import Reply
 from mtaq.receive.spool_content import InvalidSpoolFile
 from mtaq.receive.spool_directory import FileStillChanging, SpoolDirectory, SpooledMessage, SpoolFile
+from mtaq.runtime.tasks import wait_for_event
 from mtaq.telemetry.event_types import SPOOL_HELD, SPOOL_REFUSED
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter
@@ -100,14 +101,7 @@ class SpoolWatcher:
             else:
                 self._last_error = None
             if not had_files:
-                await self._pause()
-
-    async def _pause(self) -> None:
-        try:
-            async with asyncio.timeout(SCAN_INTERVAL_S):
-                await self._stopping.wait()
-        except TimeoutError:
-            pass
+                await wait_for_event(self._stopping, SCAN_INTERVAL_S)
 
     def _log_os_error(self, error: OSError) -> None:
         reason = error.strerror or str(error)

@@ -23,6 +23,7 @@ from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, MtaqError
 from mtaq.rules.blocking import run_in_thread
 from mtaq.rules.engine import read_database_id
+from mtaq.runtime.tasks import wait_for_event
 from mtaq.storage import catalogue
 from mtaq.storage.content.store import open_message_store
 from mtaq.telemetry.event_types import CLUSTER_DUPLICATE_ID, CLUSTER_MISMATCH
@@ -186,9 +187,7 @@ class PeerWatch:
 
     async def _wait(self) -> None:
         is_complete = self._own_info is not None and self._own_info.is_complete
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ANNOUNCE_INTERVAL_S if is_complete else _TIMEOUT_S):
-                await self._wake_event.wait()
+        await wait_for_event(self._wake_event, ANNOUNCE_INTERVAL_S if is_complete else _TIMEOUT_S)
 
     def _on_message(self, body: bytes) -> None:
         peer = _parse_announcement(body)

@@ -33,7 +33,7 @@ from mtaq.rules.suppressions import SuppressionReader
 from mtaq.rules.types import RULE_TYPES
 from mtaq.rules.types.block import Block
 from mtaq.rules.values import client_network, expiry_after
-from mtaq.runtime.tasks import BackgroundTasks
+from mtaq.runtime.tasks import BackgroundTasks, wait_for_event
 from mtaq.telemetry.event_types import BLOCK_ADDED, STATE_LOST, STATE_RESTORED
 from mtaq.telemetry.events import EventLog
 
@@ -185,9 +185,7 @@ class State:
                 self._events.bug(error)
             pause_s = min(max(_MIN_PAUSE_S, _PAUSE_FACTOR * (clock() - started_at)), _MAX_PAUSE_S)
             await asyncio.sleep(pause_s)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._poll_s - pause_s):
-                    await self._wake_event.wait()
+            await wait_for_event(self._wake_event, self._poll_s - pause_s)
 
     async def _sync(self, *, is_first: bool = False) -> bool:
         """Save pending rules and load changes. Return whether the database was available."""

@@ -24,7 +24,7 @@ from mtaq.net.listeners import Listener
 from mtaq.runtime import exits
 from mtaq.runtime.ipc.control import ControlChannel
 from mtaq.runtime.queries import WorkerQueries
-from mtaq.runtime.tasks import BackgroundTasks
+from mtaq.runtime.tasks import BackgroundTasks, wait_for_event
 from mtaq.runtime.worker_status import MAX_RESTART_DELAY_S, MIN_RESTART_DELAY_S, MIN_UPTIME_S, STARTUP_GRACE_S, Worker
 from mtaq.telemetry import metrics
 from mtaq.telemetry.event_types import (
@@ -228,8 +228,7 @@ class Supervisor:
             self._send_signal(worker, signal.SIGTERM)
 
     async def _kill_late_workers(self) -> None:
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._force_stop.wait(), exits.STOP_TIMEOUT_S)
+        await wait_for_event(self._force_stop, exits.STOP_TIMEOUT_S)
         for worker in self.workers:
             self._send_signal(worker, signal.SIGKILL)
 
@@ -278,7 +277,7 @@ class Supervisor:
                 self._events.write(
                     WORKER_DIED, role=worker.role, error=exits.format_os_error(error), restart_s=worker.restart_delay_s
                 )
-                await self._sleep_unless_stopping(worker.restart_delay_s)
+                await wait_for_event(self._stopping, worker.restart_delay_s)
                 continue
             reader_task = asyncio.create_task(self._read_messages(worker))
             if self._stopping.is_set():
@@ -300,11 +299,7 @@ class Supervisor:
             self._events.write(
                 WORKER_DIED, role=worker.role, pid=process.pid, status=status, restart_s=worker.restart_delay_s
             )
-            await self._sleep_unless_stopping(worker.restart_delay_s)
-
-    async def _sleep_unless_stopping(self, seconds: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._stopping.wait(), seconds)
+            await wait_for_event(self._stopping, worker.restart_delay_s)
 
     async def _start_worker(self, worker: Worker) -> asyncio.subprocess.Process:
         parent_fd, child_fd = ControlChannel.pair()

@@ -7,6 +7,7 @@ mail. To stop several owners in order, register them with a ``contextlib.AsyncEx
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Self, TypeVar
@@ -133,3 +134,10 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
         for task in done:
             if not task.cancelled():
                 task.exception()  # marks it as retrieved
+
+
+async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> None:
+    """Wait until *event* is set or *timeout_s* has passed."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()

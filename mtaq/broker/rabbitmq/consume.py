@@ -28,7 +28,7 @@ from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S, AmqpLink, translate_errors
 from mtaq.broker.rabbitmq.wire import Wire
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import QueueDelivery
-from mtaq.runtime.tasks import cancel_and_wait
+from mtaq.runtime.tasks import cancel_and_wait, wait_for_event
 
 _LOG = logging.getLogger(__name__)
 
@@ -345,9 +345,7 @@ class RabbitMQConsumer:
         if timeout_s is not None:
             self._wakeup = asyncio.Event()
         if not self._stopping:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await self._wakeup.wait()
+            await wait_for_event(self._wakeup, timeout_s)
 
     def _receive(
         self, acks: AckBatcher, delivery_tag: int, redelivered: bool, properties: ContentProperties, body: bytes

@@ -45,6 +45,7 @@ from mtaq.model.queue_message import (
     copy_for_republish,
     urgent_queue,
 )
+from mtaq.runtime.tasks import wait_for_event
 
 #: Messages that are due within this time are not scanned.
 MIN_SCANNED_DELAY_S = 4.0
@@ -267,9 +268,7 @@ class _Scan:
                 raise BrokerUnavailable(f"scanning {self._queue}: a channel was closed")
             if not self._channels or (self._channels[-1].is_full and len(self._channels) < MAX_CHANNELS):
                 await self._open_next_channel()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_POLL_INTERVAL_S):
-                    await self._state_changed.wait()
+            await wait_for_event(self._state_changed, _POLL_INTERVAL_S)
             self._state_changed.clear()
             for scan_channel in self._channels:
                 scan_channel.settle()

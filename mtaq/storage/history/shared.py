@@ -19,6 +19,7 @@ from pathlib import Path
 
 from mtaq.config import Settings
 from mtaq.model.times import utc_now
+from mtaq.runtime.tasks import wait_for_event
 from mtaq.storage import catalogue
 from mtaq.storage.history.directory import HistoryDirectory, SharingState, is_synced, start_time
 from mtaq.storage.history.local import HistoryExchange, history_limits
@@ -221,9 +222,7 @@ class HistorySharing(HistoryExchange):
                 if not isinstance(error, DatabaseUnavailable | OSError):  # outages and full disks have their own alerts
                     self._events.bug(error)
                     delay_s = PRUNE_INTERVAL_S
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(delay_s):
-                    await self._wakeup.wait()
+            await wait_for_event(self._wakeup, delay_s)
         if self._is_enabled:
             await self._finish()
         await self._database.close()

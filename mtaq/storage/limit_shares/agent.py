@@ -15,7 +15,7 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
-from mtaq.runtime.tasks import BackgroundTasks
+from mtaq.runtime.tasks import BackgroundTasks, wait_for_event
 from mtaq.storage import catalogue
 from mtaq.storage.limit_shares.limit import Kind, SharedLimit
 from mtaq.storage.limit_shares.local import LocalShares
@@ -123,9 +123,7 @@ class ShareAgent:
             pause_s = interval_s * random.uniform(0.8, 1.2)  # noqa: S311
             min_pause_s = pause_s if interval_s > INTERVAL_S else FAST_INTERVAL_S / 2
             await asyncio.sleep(min_pause_s)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s - min_pause_s):
-                    await has_requests.wait()
+            await wait_for_event(has_requests, pause_s - min_pause_s)
 
     async def _leave(self) -> None:
         if self._instance in (await self.store.read()).alive or not self._become_agent():
