@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import pwd
 import secrets
@@ -25,6 +24,7 @@ from typing import NamedTuple
 from mtaq.config.spool import SpoolOptions
 from mtaq.receive.spool_content import InvalidSpoolFile, LineEndingConverter, SpooledContent, parse_spool_file
 from mtaq.storage import catalogue
+from mtaq.storage.sqlite.file_locks import try_flock
 
 #: An empty file may have just been created by a writer, so wait before rejecting it.
 EMPTY_WAIT_S = 10.0
@@ -107,9 +107,7 @@ class SpoolDirectory:
                 os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW,
                 0o600,
             )
-            try:
-                fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
+            if not try_flock(lock_fd):
                 os.close(lock_fd)
                 return False
             self._lock_fd = lock_fd

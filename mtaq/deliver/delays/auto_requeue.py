@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import json
 import os
 from collections.abc import AsyncIterator, Callable
@@ -23,7 +22,7 @@ from mtaq.limits.counters import uptime_s
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import ScanCounts
 from mtaq.storage import catalogue
-from mtaq.storage.sqlite.file_locks import open_private
+from mtaq.storage.sqlite.file_locks import open_private, try_flock
 from mtaq.telemetry.event_types import DELIVERY_NOT_SWEPT, DELIVERY_SWEPT
 from mtaq.telemetry.events import EventLog
 
@@ -52,7 +51,7 @@ class SweepLock:
         fd = open_private(self._path)
         try:
             has_waited = False
-            while not _try_lock(fd):
+            while not try_flock(fd):
                 if not has_waited:
                     on_wait()
                 has_waited = True
@@ -80,14 +79,6 @@ class SweepRecord:
         """Record the start time of a sweep."""
         os.ftruncate(self._fd, 0)
         os.pwrite(self._fd, json.dumps({"began_at": started_at}).encode(), 0)
-
-
-def _try_lock(fd: int) -> bool:
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 class AutoRequeuer:

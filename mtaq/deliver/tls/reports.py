@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import hashlib
 import os
 import random
@@ -41,6 +40,7 @@ from mtaq.protocols.reports.tlsrpt_compose import (
 )
 from mtaq.storage import catalogue
 from mtaq.storage.history.writer import EventDetail
+from mtaq.storage.sqlite.file_locks import try_flock
 from mtaq.telemetry.event_types import TLS_REPORT_HELD, TLS_REPORTED
 from mtaq.telemetry.events import EventLog
 
@@ -237,11 +237,6 @@ def _try_lock(path: Path) -> Iterator[bool]:
     """Try to lock *path* and yield whether that succeeded. The kernel releases the lock if the process dies."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            yield False
-        else:
-            yield True
+        yield try_flock(fd)
     finally:
         os.close(fd)

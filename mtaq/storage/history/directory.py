@@ -12,7 +12,6 @@ All calls block.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import re
 import secrets
@@ -38,6 +37,7 @@ from mtaq.storage.history.writer import (
     retention,
 )
 from mtaq.storage.sqlite.file import sync_directory
+from mtaq.storage.sqlite.file_locks import try_flock
 
 BATCH_BYTES = 2 << 20
 
@@ -100,13 +100,7 @@ class HistoryDirectory:
         """Lock the directory for the block, and yield false if another process has it."""
         self.path.mkdir(mode=0o750, exist_ok=True)
         with _open_for_writing(self.path / _LOCK_FILE) as descriptor:
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                is_locked = False
-            else:
-                is_locked = True
-            yield is_locked
+            yield try_flock(descriptor)
 
     def mark_synced(self) -> None:
         """Record that the directory is fully in sync with the cluster's database."""

@@ -35,6 +35,15 @@ def open_private(path: Path) -> int:
     return fd
 
 
+def try_flock(fd: int) -> bool:
+    """Try to lock the whole file with ``flock``, which ignores byte-range locks; return whether it succeeded."""
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
 def try_lock_shared(fd: int, offset: int, size: int) -> bool:
     """Try to take a shared lock on *size* bytes; return whether it succeeded."""
     return _try_lock(fd, fcntl.F_RDLCK, offset, size)
