@@ -267,32 +267,6 @@ class State:
         return call.result()
 
 
-def open_state(
-    address: str,
-    *,
-    events: EventLog,
-    clock: Callable[[], datetime],
-    ttl_s: float,
-    announce: Callable[[bytes], Awaitable[None]] | None = None,
-    for_delivery: bool = True,
-    is_notified: bool = False,
-) -> State:
-    """Create a ``State`` for the given rule database. No rules are loaded until ``start`` is called.
-
-    If *is_notified*, changes are normally announced, so polling is only a fallback.
-    """
-    poll_s = FAST_POLL_S if sqlite_path(address) and not is_notified else POLL_S
-    return State(
-        Database(address),
-        events=events,
-        clock=clock,
-        ttl_s=ttl_s,
-        poll_s=poll_s,
-        announce=announce,
-        for_delivery=for_delivery,
-    )
-
-
 #: Timeout for broadcasting a change. Other processes also poll, so a failure is harmless.
 ANNOUNCE_TIMEOUT_S = 5.0
 
@@ -300,13 +274,16 @@ ANNOUNCE_TIMEOUT_S = 5.0
 def create_state(settings: Settings, broker: Broker, events: EventLog, *, for_delivery: bool) -> State:
     """Create a ``State`` that announces rule changes through the broker. The caller must ``start`` it."""
     exchange = settings.state.cluster_exchange
-    return open_state(
-        settings.database_address,
+    is_notified = bool(exchange) and not settings.queues.rabbitmq_address[0].startswith("embedded:")
+    # When changes are announced, polling is only a fallback.
+    poll_s = FAST_POLL_S if sqlite_path(settings.database_address) and not is_notified else POLL_S
+    return State(
+        Database(settings.database_address),
         events=events,
         clock=utc_now,
         ttl_s=settings.state.database_ttl,
+        poll_s=poll_s,
         announce=partial(broker.broadcast, exchange, timeout_s=ANNOUNCE_TIMEOUT_S) if exchange else None,
-        is_notified=bool(exchange) and not settings.queues.rabbitmq_address[0].startswith("embedded:"),
         for_delivery=for_delivery,
     )
 

@@ -13,7 +13,7 @@ from datetime import UTC, date, datetime, timedelta
 from ipaddress import ip_network
 from typing import Any
 
-from mtaq.config.addresses import parse_host_or_ip, parse_smtp_name
+from mtaq.config.addresses import parse_host_or_ip
 from mtaq.config.ranges import Network, normalize_network
 from mtaq.config.values import integer, parse_byte_count, parse_fractional_seconds
 from mtaq.model.address import Address
@@ -254,11 +254,6 @@ def parse_ip(text: str) -> str:
         return str(parse_unmapped_ip(text))
     except ValueError:
         raise ValueError(f"{text!r} is not an IP address; expected one like 192.0.2.10 or 2001:db8::10") from None
-
-
-def parse_ehlo_name(text: str) -> str:
-    """Parse an EHLO name: a domain or an address literal."""
-    return parse_smtp_name(text)
 
 
 def parse_scope_domain(text: str) -> str:

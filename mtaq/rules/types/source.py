@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from mtaq.config.addresses import parse_smtp_name
 from mtaq.config.smarthost import SmarthostAddress
 from mtaq.config.values import validate_credential
 from mtaq.model.ip import parse_unmapped_ip
 from mtaq.net.socks import SocksProxy
 from mtaq.rules.rule import Rule, RuleType, cli_field, secret_field
 from mtaq.rules.rule_set import LiveRules
-from mtaq.rules.values import parse_ehlo_name, parse_host, parse_ip
+from mtaq.rules.values import parse_host, parse_ip
 
 DEFAULT_PROXY_PORT = 1080
 #: RFC 1929 §2.
@@ -31,7 +32,7 @@ class Source(Rule):
     """A source IP, its EHLO name, and the proxy that owns it, if it is not a local address."""
 
     ip: str = cli_field("", "IP", parse_ip, "an IP address of this host, or the public IP of the proxy")
-    ehlo_name: str = cli_field("", "NAME", parse_ehlo_name, "the hostname for EHLO and the SMTP greeting", default="")
+    ehlo_name: str = cli_field("", "NAME", parse_smtp_name, "the hostname for EHLO and the SMTP greeting", default="")
     proxy: str | None = cli_field(
         "--proxy", "HOST[:PORT]", _parse_proxy, "the SOCKS5 proxy that sends from this IP; default port: 1080",
         default=None,

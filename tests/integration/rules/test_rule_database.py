@@ -539,7 +539,8 @@ WATCHER = """
 import asyncio, sys
 from datetime import UTC, datetime
 from mtaq.model.address import Address
-from mtaq.rules.state import open_state
+from mtaq.rules.database import Database
+from mtaq.rules.state import FAST_POLL_S, POLL_S, State
 from mtaq.telemetry.events import EventLog
 
 class Nowhere:
@@ -547,7 +548,8 @@ class Nowhere:
 
 async def main():
     clock = lambda: datetime.now(UTC)
-    state = open_state(sys.argv[1], events=EventLog(Nowhere(), node="", clock=clock), clock=clock, ttl_s=600)
+    events, poll_s = EventLog(Nowhere(), node="", clock=clock), FAST_POLL_S if "sqlite:" in sys.argv[1] else POLL_S
+    state = State(Database(sys.argv[1]), events=events, clock=clock, ttl_s=600, poll_s=poll_s)
     await state.start()
     print("started", flush=True)
     while not (state.is_local(Address("ann", "example.com")) and state.find_block("198.51.100.1")):

@@ -10,13 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mtaq.config.addresses import parse_smtp_name
 from mtaq.model.address import Address
 from mtaq.rules.patterns import PatternKind, compile_pattern
 from mtaq.rules.types.local import LocalAddress, LocalAddresses
 from mtaq.rules.values import (
     client_network,
     expiry_after,
-    parse_ehlo_name,
     parse_ip,
     parse_network,
     parse_pattern,
@@ -113,8 +113,8 @@ def test_expiry_is_rounded_up_to_whole_seconds():
 
 def test_ip_and_ehlo_name_are_normalized_and_validated():
     assert parse_ip("2001:DB8:0::1") == "2001:db8::1"
-    assert parse_ehlo_name("Mail.Example.COM") == "mail.example.com"
-    for parse, text in ((parse_ip, "192.0.2.1/24"), (parse_ehlo_name, "no name"), (parse_ehlo_name, "a\r\nb")):
+    assert parse_smtp_name("Mail.Example.COM") == "mail.example.com"
+    for parse, text in ((parse_ip, "192.0.2.1/24"), (parse_smtp_name, "no name"), (parse_smtp_name, "a\r\nb")):
         with pytest.raises(ValueError, match="expected"):
             parse(text)
 
@@ -144,7 +144,7 @@ def test_arbitrary_text_parses_or_raises_value_error(text):
         parse_network,
         client_network,
         parse_ip,
-        parse_ehlo_name,
+        parse_smtp_name,
         lambda note: parse_plain_text(note, "the note"),
     ):
         with contextlib.suppress(ValueError):
