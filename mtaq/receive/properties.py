@@ -15,6 +15,7 @@ from typing import Any, Literal, NamedTuple, get_args
 from mtaq.config import ReceiveOptions
 from mtaq.config.values import choice, integer, parse_boolean, queue_name
 from mtaq.model.address import format_address
+from mtaq.model.dsn import parse_notify_keywords
 from mtaq.model.errors import MtaqError
 from mtaq.model.ip import parse_unmapped_ip
 from mtaq.model.message import Security
@@ -60,7 +61,6 @@ _is_timestamp = re.compile(
 ).fullmatch
 _is_valid_host = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.:-]{0,253}[A-Za-z0-9_.])?").fullmatch
 _is_orcpt = re.compile(r"[A-Za-z0-9-]{1,32};[^ ].*").fullmatch
-_NOTIFY_KEYWORDS = ("FAILURE", "DELAY", "SUCCESS")
 
 
 class BadField(MtaqError):
@@ -280,14 +280,6 @@ def _parse_retries(text: str) -> list[int]:
     return intervals
 
 
-def _parse_notify(text: str) -> str:
-    """Parse a NOTIFY value (RFC 3461 §4.1)."""
-    keywords = [keyword.strip().upper() for keyword in text.split(",")]
-    if keywords != ["NEVER"] and (not set(keywords) <= set(_NOTIFY_KEYWORDS) or len(set(keywords)) != len(keywords)):
-        raise ValueError
-    return ",".join(keywords)
-
-
 def _parse_orcpt(text: str) -> str:
     """Parse an ORCPT value (RFC 3461 §4.2). A bare address is accepted for MailerQ compatibility."""
     if "@" in text and ";" not in text:
@@ -345,7 +337,7 @@ HEADER_SPECS: Mapping[str, _HeaderSpec] = {
     "smarthost-password": _HeaderSpec(("smarthost", "password"), _make_text_parser(512), "1 to 512 characters"),
     "dsn-notify": _HeaderSpec(
         ("dsn", "notify"),
-        _make_stateless_parser(_parse_notify),
+        _make_stateless_parser(lambda text: ",".join(parse_notify_keywords(text))),
         "NEVER, or a comma-separated list of FAILURE, DELAY and SUCCESS",
     ),
     "dsn-ret": _HeaderSpec(("dsn", "ret"), _make_stateless_parser(choice("FULL", "HDRS")), "FULL or HDRS"),

@@ -36,7 +36,7 @@ _ADDRESS_BYTES = {_UNSPEC: 0, _TCP4: 12, _TCP6: 36, _UNIX: 216}
 
 _TYPE_CRC32C, _TYPE_SSL = 0x03, 0x20
 _SSL_VERSION, _SSL_CN, _SSL_CIPHER = 0x21, 0x22, 0x23
-_CLIENT_SSL, _CLIENT_CERT = 0x01, 0x02 | 0x04
+_CLIENT_SSL = 0x01
 
 _match_v1 = re.compile(
     rb"PROXY (?:(UNKNOWN)(?: [^\r\n]*)?|(TCP[46]) ([0-9A-Fa-f:.]+) ([0-9A-Fa-f:.]+)"
@@ -58,14 +58,12 @@ class ProxyHeader:
         source: The client's IP and port; if ``None``, the proxy's are used.
         destination: The IP and port that the client connected to; ``None`` if ``source`` is.
         tls: TLS details between client and proxy, if reported. The cipher may be empty.
-        client_name: Common name of the client certificate, if the proxy verified one.
     """
 
     is_local: bool = False
     source: tuple[str, int] | None = None
     destination: tuple[str, int] | None = None
     tls: TlsInfo | None = None
-    client_name: str | None = None
 
 
 class HeaderParser:
@@ -158,13 +156,13 @@ def _parse_v2_header(header: bytes) -> ProxyHeader:
     if len(header) < tlvs_start:
         raise MalformedHeader("truncated address block")
     source, destination = _parse_endpoints(family, header[V2_FIXED_BYTES:tlvs_start])
-    tls, client_name = None, None
+    tls = None
     for tlv_type, start, value in _iter_tlvs(header, tlvs_start):
         if tlv_type == _TYPE_CRC32C:
             _verify_checksum(header, start, value)
         elif tlv_type == _TYPE_SSL:
-            tls, client_name = _parse_tls_tlv(value)
-    return ProxyHeader(source=source, destination=destination, tls=tls, client_name=client_name)
+            tls = _parse_tls_tlv(value)
+    return ProxyHeader(source=source, destination=destination, tls=tls)
 
 
 def _parse_endpoints(family: int, block: bytes) -> tuple[tuple[str, int] | None, tuple[str, int] | None]:
@@ -192,23 +190,21 @@ def _iter_tlvs(block: bytes, position: int) -> Iterator[tuple[int, int, bytes]]:
         position += size
 
 
-def _parse_tls_tlv(block: bytes) -> tuple[TlsInfo | None, str | None]:
+def _parse_tls_tlv(block: bytes) -> TlsInfo | None:
     if len(block) < 5:
         raise MalformedHeader("truncated TLS TLV")
-    client_flags, verify_result = struct.unpack_from("!BI", block)
+    client_flags = block[0]
     values_by_type = {
         tlv_type: _decode_text(value)
         for tlv_type, _, value in _iter_tlvs(block, 5)
         if tlv_type in (_SSL_VERSION, _SSL_CN, _SSL_CIPHER)
     }
     if not client_flags & _CLIENT_SSL:
-        return None, None
+        return None
     version, cipher = values_by_type.get(_SSL_VERSION, ""), values_by_type.get(_SSL_CIPHER, "")
     if not _is_token(version) or (cipher and not _is_token(cipher)):
         raise MalformedHeader("invalid TLS version or cipher")
-    # ``verify`` is also 0 when the client sent no certificate.
-    is_verified = client_flags & _CLIENT_CERT and verify_result == 0
-    return TlsInfo(version=version, cipher=cipher), values_by_type.get(_SSL_CN) if is_verified else None
+    return TlsInfo(version=version, cipher=cipher)
 
 
 def _decode_text(value: bytes) -> str:

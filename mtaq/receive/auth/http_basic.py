@@ -6,11 +6,10 @@ which could leak the password to another server.
 
 from __future__ import annotations
 
-import base64
 import ssl
 
 from mtaq.model.login import AuthVerdict
-from mtaq.net.http import request
+from mtaq.net.http import basic_auth_header, request
 from mtaq.receive.auth.backend import TIMEOUT_S
 
 _MAX_RESPONSE_BYTES = 1024 * 1024
@@ -34,11 +33,10 @@ class HttpBasicBackend:
         """Send a GET request with the credentials."""
         if ":" in user:  # RFC 7617 §2: a colon would end the username
             return AuthVerdict.REFUSED
-        credentials = base64.b64encode(f"{user}:{password}".encode()).decode()
         response = await request(
             "GET",
             self._url,
-            headers={"Authorization": f"Basic {credentials}"},
+            headers={"Authorization": basic_auth_header(user, password)},
             timeout_s=TIMEOUT_S,
             max_response_bytes=_MAX_RESPONSE_BYTES,
             verify=self._verify,

@@ -101,7 +101,6 @@ GOOD = {
             source=HERE.source,
             destination=HERE.destination,
             tls=TlsInfo(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384"),
-            client_name="Ada Löve",
         ),
     ),
 }
