@@ -210,21 +210,15 @@ def _satisfies_name_constraints(ca_certificate: x509.Certificate, names: Sequenc
     constraints = _get_extension(ca_certificate, x509.NameConstraints)
     if constraints is None:
         return True
-    permitted_subtrees = [
-        str(constraint.value).lower() for constraint in constraints.permitted_subtrees or () if _is_dns_name(constraint)
-    ]
-    excluded_subtrees = [
-        str(constraint.value).lower() for constraint in constraints.excluded_subtrees or () if _is_dns_name(constraint)
-    ]
+    permitted_subtrees, excluded_subtrees = (
+        [subtree.value.lower() for subtree in subtrees or () if isinstance(subtree, x509.DNSName)]
+        for subtrees in (constraints.permitted_subtrees, constraints.excluded_subtrees)
+    )
     if any(_is_in_subtree(name, subtree) for name in names for subtree in excluded_subtrees):
         return False
     return not permitted_subtrees or all(
         any(_is_in_subtree(name, subtree) for subtree in permitted_subtrees) for name in names
     )
-
-
-def _is_dns_name(name: x509.GeneralName) -> bool:
-    return isinstance(name, x509.DNSName)
 
 
 def _is_in_subtree(name: str, subtree: str) -> bool:

@@ -19,6 +19,7 @@ from mtaq.protocols.mime.entity import (
     find_delimiters,
     parse_boundary,
     parse_entity,
+    trim_line_end,
 )
 from mtaq.protocols.mime.transfer import IDENTITY_ENCODINGS, decode_body, to_base64, to_quoted_printable
 
@@ -141,7 +142,7 @@ class _Converter:
                 continue
             is_last = index + 1 == len(delimiters.lines)
             yield from self.convert_entity(
-                part_start, part_end if is_last else _trim_line_end(self._content, part_start, part_end), depth + 1
+                part_start, part_end if is_last else trim_line_end(self._content, part_start, part_end), depth + 1
             )
             if not is_last:
                 yield CRLF
@@ -184,10 +185,3 @@ def _encode_quoted_printable(body: bytes) -> bytes:
     if body.endswith(CRLF):
         return to_quoted_printable(body, CRLF)
     return to_quoted_printable(body + CRLF, CRLF).removesuffix(CRLF)
-
-
-def _trim_line_end(content: bytes, start: int, end: int) -> int:
-    for line_end in (CRLF, b"\n"):
-        if content.endswith(line_end, start, end):
-            return end - len(line_end)
-    return end

@@ -183,7 +183,7 @@ def iter_preamble_and_epilogue_spans(
 ) -> Iterator[tuple[int, int]]:
     """Yield the start and end offsets of a multipart body's preamble and any epilogues."""
     if delimiters.lines:
-        yield entity.body_start, _trim_line_end(content, entity.body_start, delimiters.lines[0][0])
+        yield entity.body_start, trim_line_end(content, entity.body_start, delimiters.lines[0][0])
     else:
         yield entity.body_start, entity.end
     for start, stop, is_closing in _iter_spans_after_delimiters(content, delimiters, entity.end):
@@ -195,10 +195,11 @@ def _iter_spans_after_delimiters(
     content: bytes | bytearray, delimiters: Delimiters, end: int
 ) -> Iterator[tuple[int, int, bool]]:
     for (_, start, is_closing), next_delimiter in zip(delimiters.lines, [*delimiters.lines[1:], None], strict=False):
-        yield start, _trim_line_end(content, start, next_delimiter[0]) if next_delimiter else end, is_closing
+        yield start, trim_line_end(content, start, next_delimiter[0]) if next_delimiter else end, is_closing
 
 
-def _trim_line_end(content: bytes | bytearray, start: int, end: int) -> int:
+def trim_line_end(content: bytes | bytearray, start: int, end: int) -> int:
+    """Return *end*, moved back over the line ending that precedes it, if any."""
     for line_end in (b"\r\n", b"\n"):
         if content.endswith(line_end, start, end):
             return end - len(line_end)
