@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable
 
 from mtaq.admin.diagnostics.directories import find_directory_problems
 from mtaq.cli.checks.users_files import check_users_files
-from mtaq.cli.parser import Subparsers, did_you_mean
+from mtaq.cli.parser import CommandHandler, Subparsers, add_plain_command, did_you_mean
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.config import Settings
 from mtaq.config.render import render_effective, render_example, render_reference
@@ -27,26 +26,17 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         commands, "show", _show, "print the effective values and where each came from; passwords are masked"
     )
     show_parser.add_argument("keys", metavar="KEY", nargs="*", help="print only these keys")
-    _add_static_command(commands, "example", _print_example, "print an example configuration file with all keys")
-    _add_static_command(commands, "docs", _print_docs, "print the reference for all configuration keys")
-
-
-CommandHandler = Callable[[argparse.Namespace], int]
+    add_plain_command(commands, "example", _print_example, "print an example configuration file with all keys")
+    add_plain_command(commands, "docs", _print_docs, "print the reference for all configuration keys")
 
 
 def _add_settings_command(
     commands: Subparsers[argparse.ArgumentParser], name: str, func: CommandHandler, summary: str
 ) -> argparse.ArgumentParser:
-    parser = commands.add_parser(name, help=summary, description=summary)
+    parser = add_plain_command(commands, name, func, summary)
     add_settings_arguments(parser)
-    parser.set_defaults(func=func, reports_keys=True)  # report unknown command-line keys with the other errors
+    parser.set_defaults(reports_keys=True)  # report unknown command-line keys with the other errors
     return parser
-
-
-def _add_static_command(
-    commands: Subparsers[argparse.ArgumentParser], name: str, func: CommandHandler, summary: str
-) -> None:
-    commands.add_parser(name, help=summary, description=summary).set_defaults(func=func)
 
 
 def _check(args: argparse.Namespace) -> int:

@@ -9,7 +9,7 @@ import sys
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import Subparsers, add_plain_command
 from mtaq.cli.run import CONSOLE_MISSING, become_user, create_directories
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.config import Settings
@@ -30,10 +30,8 @@ DEFAULT_PORT = 8485
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``console`` command."""
-    summary = "run only the web console"
-    parser = subparsers.add_parser("console", help=summary, description=summary)
+    parser = add_plain_command(subparsers, "console", _run_console)
     add_settings_arguments(parser)
-    parser.set_defaults(func=_run_console)
 
 
 def _run_console(args: argparse.Namespace) -> int:

@@ -9,7 +9,7 @@ import textwrap
 from importlib.resources import files
 
 from mtaq.cli.commands import COMMAND_GROUPS, COMMANDS
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import Subparsers, add_plain_command
 from mtaq.runtime import exits
 
 SHELLS = ("bash", "zsh", "fish")
@@ -24,14 +24,10 @@ An open-source mail relay that uses RabbitMQ for its queues.
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``help`` and ``completion`` commands."""
-    summary = COMMANDS["help"].summary
-    parser = subparsers.add_parser("help", help=summary, description=summary)
+    parser = add_plain_command(subparsers, "help", _print_help)
     parser.add_argument("verbs", metavar="COMMAND", nargs="*", help="a command, optionally followed by a subcommand")
-    parser.set_defaults(func=_print_help)
-    summary = COMMANDS["completion"].summary
-    parser = subparsers.add_parser("completion", help=summary, description=summary)
+    parser = add_plain_command(subparsers, "completion", _print_completion_script)
     parser.add_argument("shell", metavar="SHELL", choices=SHELLS, help=", ".join(SHELLS))
-    parser.set_defaults(func=_print_completion_script)
 
 
 def format_overview() -> str:

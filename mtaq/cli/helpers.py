@@ -21,7 +21,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import CommandHandler, Subparsers, add_plain_command
 from mtaq.cli.run import become_user, create_directories, try_create_directories
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.terminal import exit_with_error
@@ -43,17 +43,14 @@ _PRIVILEGE_LOCK = threading.Lock()
 _NOTIFY_TIMEOUT_S = 1.5
 _AUDIT_TIMEOUT_S = 10.0
 
-CommandHandler = Callable[[argparse.Namespace], int]
-
 
 def add_command(
-    commands: Subparsers[argparse.ArgumentParser], name: str, func: CommandHandler, summary: str, **parser_options: Any
+    commands: Subparsers[argparse.ArgumentParser], name: str, func: CommandHandler, summary: str = "", **options: Any
 ) -> argparse.ArgumentParser:
-    """Register a command that accepts settings and ``--json``. *parser_options* are passed to its ``Parser``."""
-    parser = commands.add_parser(name, help=summary, description=summary, **parser_options)
+    """Register a command that accepts settings and ``--json``. *options* are passed to its ``Parser``."""
+    parser = add_plain_command(commands, name, func, summary, **options)
     parser.add_argument("--json", action="store_true", help="print JSON")
     add_settings_arguments(parser)
-    parser.set_defaults(func=func)
     return parser
 
 

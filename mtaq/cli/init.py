@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from importlib.resources import files
 from pathlib import Path
 
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import Subparsers, add_plain_command
 from mtaq.runtime import exits
 
 SERVICE_USER = "mtaq"
@@ -46,8 +46,7 @@ Set smtp-range in {configuration} to the clients that may relay. Then run:
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``init`` command."""
-    summary = "create an initial configuration, a systemd unit and directories; never overwrites files"
-    parser = subparsers.add_parser("init", help=summary, description=summary)
+    parser = add_plain_command(subparsers, "init", _run_init)
     add_argument = parser.add_argument
     add_argument(
         "folder", metavar="DIRECTORY", nargs="?", type=Path,
@@ -61,7 +60,6 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         default=Path("/"),
         help="install under this root directory, e.g. when building a system image",
     )
-    parser.set_defaults(func=_run_init)
 
 
 def _run_init(args: argparse.Namespace) -> int:

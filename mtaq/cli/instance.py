@@ -14,8 +14,7 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from mtaq.cli.commands import COMMANDS
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import Subparsers, add_plain_command
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.terminal import exit_with_error
 from mtaq.config import Settings
@@ -30,11 +29,10 @@ _CONNECT_RETRY_S = 0.1
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``reload``, ``health`` and ``status`` commands."""
     for name, function in (("reload", _reload), ("health", _run_health), ("status", _run_status)):
-        parser = subparsers.add_parser(name, help=COMMANDS[name].summary, description=COMMANDS[name].summary)
+        parser = add_plain_command(subparsers, name, function)
         if name == "status":
             parser.add_argument("--json", action="store_true", help="print JSON")
         add_settings_arguments(parser)
-        parser.set_defaults(func=function)
 
 
 def find_supervisors_or_exit(run_directory: Path) -> list[RunningSupervisor]:

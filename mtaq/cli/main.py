@@ -17,8 +17,6 @@ from mtaq.cli.parser import Parser, did_you_mean, move_command_first
 from mtaq.runtime import exits
 from mtaq.version import __version__
 
-__all__ = ["COMMANDS", "build_full_parser", "build_parser", "main"]
-
 SYMLINK_ARGUMENTS: dict[str, tuple[str, ...]] = {
     "sendmail": ("send", "--as-sendmail"),
     "mailq": ("send", "-bp"),

@@ -13,13 +13,26 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn
 
+from mtaq.cli.commands import COMMANDS
 from mtaq.runtime import exits
 
 Subparsers = argparse._SubParsersAction  # the library has no public name for what add_subparsers returns
 """The argument type of each command module's ``add_parser``."""
 
+CommandHandler = Callable[[argparse.Namespace], int]
+
 COMMAND_ALIASES = {"delete": "remove", "del": "remove", "rm": "remove", "ls": "list"}
 """Common alternative names for subcommands."""
+
+
+def add_plain_command(
+    commands: Subparsers[argparse.ArgumentParser], name: str, func: CommandHandler, summary: str = "", **options: Any
+) -> argparse.ArgumentParser:
+    """Add a command without any arguments. A top-level command takes its *summary* from ``COMMANDS``."""
+    summary = summary or COMMANDS[name].summary
+    parser = commands.add_parser(name, help=summary, description=summary, **options)
+    parser.set_defaults(func=func)
+    return parser
 
 
 def did_you_mean(word: str, candidates: Iterable[str]) -> str:

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from mtaq.cli.message_file import read_message
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import Subparsers, add_plain_command
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.terminal import print_error
 from mtaq.config import Settings
@@ -30,9 +30,7 @@ from mtaq.templating.render import add_sample_link, render_message
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``render`` command."""
-    summary = "render a templated message as an .eml file without sending it"
-    parser = subparsers.add_parser("render", help=summary, description=summary)
-    parser.set_defaults(func=_render)
+    parser = add_plain_command(subparsers, "render", _render)
     parser.add_argument("file", metavar="FILE", help="a JSON file with an outbox message, or - for standard input")
     parser.add_argument("-o", "--output", metavar="FILE.eml", help="write to this file instead of standard output")
     add_settings_arguments(parser)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mtaq.admin.diagnostics.directories import find_directory_problems
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import Subparsers, add_plain_command
 from mtaq.cli.settings import add_settings_arguments, load_or_exit, load_settings
 from mtaq.config import Settings, split_cpus_between_roles
 from mtaq.model.errors import ConfigError
@@ -36,19 +36,12 @@ CONSOLE_MISSING = describe_missing_extra("console")
 #: The worker roles that each command starts.
 ROLES = {"run": ("receive", "deliver"), "receive": ("receive",), "deliver": ("deliver",)}
 
-SUMMARIES = {
-    "run": "receive and deliver mail until stopped",
-    "receive": "run only the inbound SMTP server",
-    "deliver": "run only outbound delivery",
-}
-
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the commands that run and control an instance."""
-    for command, summary in SUMMARIES.items():
-        parser = subparsers.add_parser(command, help=summary, description=summary)
+    for command in ROLES:
+        parser = add_plain_command(subparsers, command, partial(_serve, command=command))
         add_settings_arguments(parser)
-        parser.set_defaults(func=lambda args, command=command: _serve(args, command))
 
 
 def _serve(args: argparse.Namespace, command: str) -> int:

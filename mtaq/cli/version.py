@@ -7,15 +7,14 @@ import platform
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import Subparsers, add_plain_command
 from mtaq.runtime import exits
 from mtaq.version import __version__
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``version`` command."""
-    summary = "print the versions of mtaq, Python and the event loop"
-    subparsers.add_parser("version", help=summary, description=summary).set_defaults(func=_print_version)
+    add_plain_command(subparsers, "version", _print_version)
 
 
 def _print_version(_args: argparse.Namespace) -> int:

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from mtaq.admin.diagnostics.health.metrics import HEALTH_METRICS
-from mtaq.cli.main import COMMANDS, build_full_parser
+from mtaq.cli.commands import COMMANDS
+from mtaq.cli.main import build_full_parser
 from mtaq.config.table import OPTIONS, is_key
 from mtaq.console.health.monitoring import CONSOLE_METRICS
 from mtaq.model.reply import Reply

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Sequence
 
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import Subparsers, add_plain_command
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.terminal import print_error
 from mtaq.config import Settings
@@ -38,9 +38,7 @@ _EXIT_STATUS = {
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``check-auth`` command."""
-    summary = "test an SMTP AUTH login; exits with 0 if accepted, 77 if rejected, 75 if the backend is down"
-    parser = subparsers.add_parser("check-auth", help=summary, description=summary)
-    parser.set_defaults(func=_check_auth)
+    parser = add_plain_command(subparsers, "check-auth", _check_auth)
     parser.add_argument("user", metavar="USER", help="the username; you are prompted for the password")
     parser.add_argument("--port", metavar="N", help="use this port's smtp-auth backends instead of the global ones")
     parser.add_argument("--password-stdin", action="store_true", help="read the password from standard input")

@@ -48,9 +48,7 @@ _HEALTH_TOPICS = {
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the command and its arguments."""
-    add_command(
-        subparsers, "doctor", _run_doctor, "diagnose this installation and suggest fixes; exits with 1 if a check fails"
-    )
+    add_command(subparsers, "doctor", _run_doctor)
 
 
 def _run_doctor(args: argparse.Namespace) -> int:

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from mtaq.admin.diagnostics.finding import ERROR, Finding
 from mtaq.admin.diagnostics.source_ips import SOURCE_RULE_TYPES, list_source_ips
 from mtaq.cli.helpers import make_argument_type, read_database
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import Subparsers, add_plain_command
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.terminal import print_error, sanitize_text
 from mtaq.model.extras import describe_missing_extra
@@ -27,9 +27,7 @@ from mtaq.runtime.loop import run_in_loop
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the command and its arguments."""
-    summary = "check a sending domain's SPF, DKIM, DMARC and other DNS records; exits with 1 if a check fails"
-    parser = subparsers.add_parser("check-domain", help=summary, description=summary)
-    parser.set_defaults(func=_check_domain)
+    parser = add_plain_command(subparsers, "check-domain", _check_domain)
     parser.add_argument("domain", metavar="DOMAIN", type=make_argument_type(_parse_domain), help="the sending domain")
     parser.add_argument(
         "--ip",

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from mtaq.cli.helpers import make_argument_type
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import Subparsers, add_plain_command
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.terminal import print_error, sanitize_text
 from mtaq.config import ReceiveOptions, Settings
@@ -45,9 +45,7 @@ class _InvalidMessage(ValueError):
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``check-message`` command."""
-    summary = "run the inbound checks (SPF, DKIM, DMARC, spam) on a message file"
-    parser = subparsers.add_parser("check-message", help=summary, description=summary)
-    parser.set_defaults(func=_check_message)
+    parser = add_plain_command(subparsers, "check-message", _check_message)
     add_argument = parser.add_argument
     add_argument("file", metavar="FILE", help="the message file, or - for standard input")
     add_argument("--ip", required=True, metavar="IP", type=make_argument_type(parse_ip), help="the client's IP address")

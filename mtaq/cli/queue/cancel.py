@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from mtaq.broker.port import Broker
-from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import exit_with_usage_error, get_current_author
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import run_with_broker
@@ -38,7 +37,7 @@ _MAX_ID_SEARCH_EVENTS = 100_000
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``cancel`` command."""
-    parser = add_search_command(subparsers, "cancel", _cancel, COMMANDS["cancel"].summary)
+    parser = add_search_command(subparsers, "cancel", _cancel)
     parser.add_argument(
         "words", metavar="TERM", nargs="*", help="search terms in the syntax of `mtaq trace`, such as tag:spring"
     )

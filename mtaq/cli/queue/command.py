@@ -57,7 +57,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     )
     move.add_parsers(commands)
     export.add_parsers(commands)
-    inject_parser = add_command(subparsers, "inject", _run_inject, "submit JSON messages to the outbox")
+    inject_parser = add_command(subparsers, "inject", _run_inject)
     inject_parser.add_argument(
         "files", nargs="+", metavar="FILE", help="a JSON or JSON Lines file of messages, or - for standard input"
     )

@@ -21,7 +21,7 @@ from mtaq.runtime import exits
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``flush`` command."""
-    parser = add_command(subparsers, "flush", _flush, "retry deferred messages now; throttles and pauses still apply")
+    parser = add_command(subparsers, "flush", _flush)
     parser.add_argument(
         "site", nargs="?", metavar="SITE", type=make_argument_type(parse_site),
         help="a site name, one of its MX hosts, or an MX wildcard such as *.example.com",

@@ -52,12 +52,7 @@ _HIDDEN_PLACEHOLDER = "(hidden)"
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``requeue`` command."""
-    parser = add_command(
-        subparsers,
-        "requeue",
-        _requeue,
-        "move dead letters back to the outbox, or to the script that rejected them",
-    )
+    parser = add_command(subparsers, "requeue", _requeue)
     parser.add_argument("--from", dest="source", metavar="QUEUE", help="the queue to read; default: rabbitmq-dead")
     add_selection_arguments(parser)
     parser.add_argument("--dry-run", action="store_true", help="count the messages without moving them")

@@ -12,7 +12,6 @@ from pathlib import Path
 from mtaq.admin.resend import ResendResult, resend_messages
 from mtaq.admin.resend_search import Copy, classify_status
 from mtaq.broker.port import Broker
-from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import add_command
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import run_with_broker
@@ -33,7 +32,7 @@ MAX_TRACES = 1000
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``resend`` command."""
-    parser = add_command(subparsers, "resend", _run_resend, COMMANDS["resend"].summary)
+    parser = add_command(subparsers, "resend", _run_resend)
     parser.add_argument(
         "ids",
         metavar="ID",

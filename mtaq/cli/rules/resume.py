@@ -6,7 +6,6 @@ import argparse
 import sys
 from dataclasses import replace
 
-from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import add_command, exit_with_usage_error
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.rules.command import add_arguments, build_rules, list_rules, remove_rules
@@ -17,7 +16,7 @@ from mtaq.runtime import exits
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``resume`` command."""
-    parser = add_command(subparsers, "resume", _resume, COMMANDS["resume"].summary)
+    parser = add_command(subparsers, "resume", _resume)
     parser.add_argument("ids", nargs="*", metavar="ID", help="a pause ID, as shown by `mtaq pause list`")
     add_arguments(parser, CONDITIONS)
     parser.add_argument("--all", action="store_true", default=argparse.SUPPRESS, help="remove all pauses")

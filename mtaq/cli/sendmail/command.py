@@ -18,7 +18,7 @@ from datetime import datetime
 from typing import Any
 
 from mtaq.cli.main import main
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import Subparsers, add_plain_command
 from mtaq.cli.sendmail.message import (
     add_missing_headers,
     deduplicate,
@@ -60,9 +60,7 @@ _is_host_name = re.compile(r"[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)*").fullmatch
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``send`` command."""
-    summary = "submit a message from standard input (sendmail-compatible)"
-    parser = subparsers.add_parser("send", help=summary, description=summary, rewrite=normalize_arguments)
-    parser.set_defaults(func=_send)
+    parser = add_plain_command(subparsers, "send", _send, rewrite=normalize_arguments)
     add_argument = parser.add_argument
     add_argument(
         "recipients", metavar="RECIPIENT", nargs="*", help="recipient addresses; the domain defaults to this host"

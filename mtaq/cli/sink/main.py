@@ -12,7 +12,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import Subparsers, add_plain_command
 from mtaq.cli.sink.addresses import SinkAddress, parse_listen_addresses
 from mtaq.cli.sink.faults import STAGES
 from mtaq.cli.sink.host import SinkHost
@@ -32,9 +32,7 @@ _STAGES = ", ".join(STAGES)
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``sink`` command."""
-    summary = "run a test SMTP server that accepts all mail and can simulate failures"
-    parser = subparsers.add_parser("sink", help=summary, description=summary)
-    parser.set_defaults(func=_run_sink)
+    parser = add_plain_command(subparsers, "sink", _run_sink)
     _add_basic_arguments(parser)
     _add_fault_arguments(
         parser.add_argument_group("fault injection", f"STAGE is one of {_STAGES}; see docs/guide/test-server.md")

@@ -47,9 +47,7 @@ MAX_TRACES = 20
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``trace`` command."""
-    parser = add_search_command(
-        subparsers, "trace", _run_trace, "show the full history of a message; exits with 1 if it is not found"
-    )
+    parser = add_search_command(subparsers, "trace", _run_trace)
     parser.add_argument("words", metavar="ADDRESS|ID", nargs="*", help="an address, an ID or other search terms")
     parser.add_argument(
         "--queues",

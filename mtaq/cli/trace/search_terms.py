@@ -7,8 +7,8 @@ import re
 from collections.abc import Sequence
 from datetime import datetime
 
-from mtaq.cli.helpers import CommandHandler, add_command, exit_with_usage_error
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.helpers import add_command, exit_with_usage_error
+from mtaq.cli.parser import CommandHandler, Subparsers
 from mtaq.telemetry.query import FILTERS, Query, QueryError, parse_query
 
 #: Options whose value is a separate argument.
@@ -16,10 +16,10 @@ _OPTIONS_WITH_VALUE = ("--config", "--log", "--id")
 
 
 def add_search_command(
-    subparsers: Subparsers[argparse.ArgumentParser], name: str, func: CommandHandler, summary: str
+    subparsers: Subparsers[argparse.ArgumentParser], name: str, func: CommandHandler
 ) -> argparse.ArgumentParser:
     """Register a command that accepts settings, ``--json`` and search terms."""
-    return add_command(subparsers, name, func, summary, rewrite=move_terms_last)
+    return add_command(subparsers, name, func, rewrite=move_terms_last)
 
 
 def move_terms_last(arguments: Sequence[str]) -> list[str]:

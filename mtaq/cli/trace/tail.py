@@ -33,7 +33,7 @@ _MAX_LINE_LENGTH = 400
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``tail`` command."""
-    parser = add_search_command(subparsers, "tail", _run_tail, "follow message events live, optionally filtered")
+    parser = add_search_command(subparsers, "tail", _run_tail)
     parser.add_argument(
         "words", metavar="WORD", nargs="*", help=("search terms, such as event:deferred site:example -to:ann@")
     )

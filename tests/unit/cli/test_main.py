@@ -9,8 +9,9 @@ import sys
 import pytest
 
 from mtaq.cli import main
+from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import get_missing_config_warning
-from mtaq.cli.main import COMMANDS, build_full_parser
+from mtaq.cli.main import build_full_parser
 from mtaq.config import load
 from mtaq.runtime import exits
 from mtaq.runtime.ipc.run_directory import register_supervisor

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.cli.main import COMMANDS, build_full_parser, parse_arguments
+from mtaq.cli.commands import COMMANDS
+from mtaq.cli.main import build_full_parser, parse_arguments
 from mtaq.config.table import OPTIONS
 from tests.support.sources import SOURCES, parse_file
 
