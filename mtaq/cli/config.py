@@ -9,6 +9,7 @@ from mtaq.admin.diagnostics.directories import find_directory_problems
 from mtaq.cli.checks.users_files import check_users_files
 from mtaq.cli.parser import CommandHandler, Subparsers, add_plain_command, did_you_mean
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
+from mtaq.cli.terminal import print_error
 from mtaq.config import Settings
 from mtaq.config.render import render_effective, render_example, render_reference
 from mtaq.config.table import ALIASES, OPTIONS
@@ -76,8 +77,7 @@ def _show(args: argparse.Namespace) -> int:
     keys = [ALIASES.get(name, name) for name in names]
     for key in keys:
         if key not in OPTIONS:
-            print(f"mtaq config show: unknown key {key!r}{did_you_mean(key, OPTIONS)}", file=sys.stderr)
-            return exits.USAGE
+            return print_error("config show", f"unknown key {key!r}{did_you_mean(key, OPTIONS)}", exits.USAGE)
     sys.stdout.write(render_effective(load_or_exit(args), keys))
     return exits.OK
 

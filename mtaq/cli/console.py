@@ -5,13 +5,13 @@ from __future__ import annotations
 import argparse
 import asyncio
 import signal
-import sys
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from mtaq.cli.parser import Subparsers, add_plain_command
 from mtaq.cli.run import CONSOLE_MISSING, become_user, create_directories
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
+from mtaq.cli.terminal import print_error
 from mtaq.config import Settings
 from mtaq.model.errors import ConfigError
 from mtaq.model.times import utc_now
@@ -37,8 +37,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 def _run_console(args: argparse.Namespace) -> int:
     settings = load_or_exit(args)
     if find_spec("fastapi") is None or find_spec("uvicorn") is None:
-        print(f"mtaq console: {CONSOLE_MISSING}", file=sys.stderr)
-        return exits.UNAVAILABLE
+        return print_error("console", CONSOLE_MISSING, exits.UNAVAILABLE)
     from mtaq.net.listeners import bind
 
     console = settings.console
@@ -55,11 +54,9 @@ def _run_console(args: argparse.Namespace) -> int:
         print(f"{'https' if listeners[0].implicit_tls else 'http'}://{listeners[0]}/", flush=True)
         run_in_loop(_serve(settings, listeners))
     except ConfigError as error:
-        print(f"mtaq console: {error}", file=sys.stderr)
-        return exits.CONFIG
+        return print_error("console", error, exits.CONFIG)
     except OSError as error:
-        print(f"mtaq console: {exits.format_os_error(error)}", file=sys.stderr)
-        return exits.status_for_os_error(error)
+        return print_error("console", exits.format_os_error(error), exits.status_for_os_error(error))
     return exits.OK
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import orjson
 
+from mtaq.cli.terminal import print_error
 from mtaq.model.text_file import encoding_of
 from mtaq.runtime import exits
 
@@ -22,18 +23,15 @@ def read_message(file: str, command: str) -> bytes:
             with Path(file).open("rb") as stream:
                 body = stream.read(_MAX_BYTES + 1)
     except OSError as error:
-        print(f"mtaq {command}: {exits.format_os_error(error)}", file=sys.stderr)
-        sys.exit(exits.NO_INPUT)
+        sys.exit(print_error(command, exits.format_os_error(error), exits.NO_INPUT))
     if len(body) > _MAX_BYTES:
-        print(f"mtaq {command}: {file}: larger than {_MAX_BYTES} bytes", file=sys.stderr)
-        sys.exit(exits.DATA)
+        sys.exit(print_error(command, f"{file}: larger than {_MAX_BYTES} bytes", exits.DATA))
     if (encoding := encoding_of(body)) is None:
         return body
     try:
         return body.decode(encoding).encode()  # JSON is UTF-8 without a byte order mark (RFC 8259 §8.1)
     except UnicodeError as error:
-        print(f"mtaq {command}: {file}: {error}; save the file as UTF-8", file=sys.stderr)
-        sys.exit(exits.DATA)
+        sys.exit(print_error(command, f"{file}: {error}; save the file as UTF-8", exits.DATA))
 
 
 def read_messages(file: str, command: str) -> list[tuple[str, bytes]]:

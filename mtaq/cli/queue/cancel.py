@@ -14,7 +14,7 @@ from mtaq.cli.helpers import exit_with_usage_error, get_current_author
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import run_with_broker
 from mtaq.cli.shared_history import refresh_history
-from mtaq.cli.terminal import sanitize_text
+from mtaq.cli.terminal import print_error, sanitize_text
 from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
 from mtaq.config import Settings
 from mtaq.model.times import utc_now
@@ -81,8 +81,7 @@ def _cancel(args: argparse.Namespace) -> int:
             request = request._replace(cutoff=preview.cutoff)
         report = _run_cancellation(args, request, author, "count" if args.dry_run else "cancel")
     except StateUnavailable as error:
-        print(f"mtaq cancel: the database is unavailable; try again: {error}", file=sys.stderr)
-        return exits.UNAVAILABLE
+        return print_error("cancel", f"the database is unavailable; try again: {error}", exits.UNAVAILABLE)
     return _print_report(report, as_json=args.json, dry_run=args.dry_run)
 
 

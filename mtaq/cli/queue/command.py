@@ -20,7 +20,7 @@ from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue import export, move
 from mtaq.cli.queue.helpers import find_custom_queues, run_with_broker
 from mtaq.cli.queue.requeue import parse_limit
-from mtaq.cli.terminal import sanitize_text
+from mtaq.cli.terminal import print_error, sanitize_text
 from mtaq.config import Settings
 from mtaq.model.errors import BadMessage
 from mtaq.model.masking import mask_invalid_json, mask_properties
@@ -169,8 +169,7 @@ def _run_inject(args: argparse.Namespace) -> int:
     try:
         ids = run_with_broker(args, operation)
     except BadMessage as error:
-        print(f"mtaq inject: {error}", file=sys.stderr)
-        return exits.DATA
+        return print_error("inject", error, exits.DATA)
     if args.json:
         print(json.dumps([{"file": file, "message-id": id} for file, id in zip(files, ids, strict=True)], indent=2))
     else:

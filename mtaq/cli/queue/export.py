@@ -30,6 +30,7 @@ from mtaq.broker.port import Broker
 from mtaq.cli.helpers import add_command
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker
+from mtaq.cli.terminal import print_error
 from mtaq.config import Settings
 from mtaq.model.errors import BadMessage, StoreError
 from mtaq.model.queue_message import ScannedMessage
@@ -208,8 +209,7 @@ def _import(args: argparse.Namespace) -> int:
         )
     if error_message is None:
         return exits.DATA if content_copier.failures else exits.OK
-    print(f"mtaq queue import: {error_message}", file=sys.stderr)
-    return exits.DATA
+    return print_error("queue import", error_message, exits.DATA)
 
 
 def _read_batch(file: BinaryIO) -> list[bytes]:

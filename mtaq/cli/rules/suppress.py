@@ -23,6 +23,7 @@ from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import add_command, make_argument_type, print_removed, print_rows, query_database, update_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.rules.command import add_arguments
+from mtaq.cli.terminal import print_error
 from mtaq.model.times import utc_now
 from mtaq.protocols.tables.columns import TableError
 from mtaq.rules.database import Database
@@ -147,8 +148,7 @@ def _import(args: argparse.Namespace) -> int:
             file = _open_standard_input() if args.file == "-" else stack.enter_context(open(args.file, "rb"))
             reader = SuppressionFile(file, defaults, on_error=error_reporter.report, encoding=args.encoding)
         except OSError as error:
-            print(f"mtaq suppress: {exits.format_os_error(error)}", file=sys.stderr)
-            return exits.status_for_os_error(error)
+            return print_error("suppress", exits.format_os_error(error), exits.status_for_os_error(error))
         except TableError as error:
             print(f"{args.file}:{error.line}: {error}\nmtaq suppress: nothing was imported", file=sys.stderr)
             return exits.DATA

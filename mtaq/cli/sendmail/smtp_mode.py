@@ -8,6 +8,7 @@ import sys
 import threading
 
 from mtaq.cli.sendmail.session import format_connection_error
+from mtaq.cli.terminal import print_error
 from mtaq.net.connect import TcpStream, connect_by_name
 from mtaq.runtime import exits
 
@@ -24,8 +25,7 @@ async def proxy_session(host: str, port: int) -> int:
             stream = await connect_by_name(host, port)
     except OSError as error:
         _write_stdout(f"421 4.3.2 {host}:{port}: {format_connection_error(error)}\r\n".encode())
-        print(f"mtaq send: {host}:{port}: {format_connection_error(error)}", file=sys.stderr)
-        return exits.TEMPORARY
+        return print_error("send", f"{host}:{port}: {format_connection_error(error)}", exits.TEMPORARY)
     loop = asyncio.get_running_loop()
     # A daemon thread, because a read from standard input cannot be cancelled and may outlast the connection.
     threading.Thread(target=_forward_stdin, args=(stream, loop), daemon=True).start()
@@ -33,8 +33,7 @@ async def proxy_session(host: str, port: int) -> int:
         while data := await stream.read(loop.time() + REPLY_TIMEOUT_S):
             _write_stdout(data)
     except OSError as error:
-        print(f"mtaq send: {host}:{port}: {format_connection_error(error)}", file=sys.stderr)
-        return exits.TEMPORARY
+        return print_error("send", f"{host}:{port}: {format_connection_error(error)}", exits.TEMPORARY)
     finally:
         stream.abort()
     return exits.OK

@@ -18,7 +18,7 @@ from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import find_custom_queues, run_with_broker
 from mtaq.cli.settings import load_or_exit
 from mtaq.cli.shared_history import SharedHistory
-from mtaq.cli.terminal import sanitize_text
+from mtaq.cli.terminal import print_error, sanitize_text
 from mtaq.cli.trace.log_search import list_rotated_files, search
 from mtaq.cli.trace.output import print_traces
 from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
@@ -63,8 +63,7 @@ def _run_trace(args: argparse.Namespace) -> int:
     query = parse_query_or_exit("trace", args.words, now=utc_now())
     settings = load_or_exit(args)
     if not query.terms:
-        print("mtaq trace: expected an address or a message ID", file=sys.stderr)
-        return exits.USAGE
+        return print_error("trace", "expected an address or a message ID", exits.USAGE)
     directory = history_directory(settings)
     with SharedHistory(settings) as shared_history:
         shared_history.refresh()
