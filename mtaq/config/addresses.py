@@ -15,7 +15,7 @@ from mtaq.config.ranges import ALL_NETWORKS, LOOPBACK, IpRanges, Network, normal
 from mtaq.config.values import integer, split_list
 from mtaq.model.ip import parse_unmapped_ip
 
-_parse_port_number = integer(1, 65535)
+parse_port = integer(1, 65535)
 _BROKER_PARAMETERS = ("cafile", "certfile", "keyfile")
 _BROKER_URL_PARTS = re.compile(r"(amqps?://(?:[^/?#]*@)?)([^/?#@]*)([/?#].*|)")
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
@@ -29,17 +29,12 @@ class HostPort(NamedTuple):
     port: int
 
 
-def parse_port(text: str) -> int:
-    """Parse a port number, 1-65535."""
-    return _parse_port_number(text)
-
-
 def parse_ports(text: str) -> tuple[int, ...]:
     """Parse ports and ranges such as ``25,2525,1024-1026``, keeping their order and dropping duplicates."""
     ports: list[int] = []
     for item in split_list(text, ","):
         first_port, dash, last_port = (part.strip() for part in item.partition("-"))
-        low, high = _parse_port_number(first_port), _parse_port_number(last_port if dash else first_port)
+        low, high = parse_port(first_port), parse_port(last_port if dash else first_port)
         if low > high:
             raise ValueError(f"port range {item!r} is reversed; expected {high}-{low}")
         ports.extend(range(low, high + 1))
@@ -134,8 +129,8 @@ def listen_address(text: str) -> HostPort:
     """Parse ``[ip:]port``. The IP address defaults to loopback."""
     host_text, colon, port_text = text.rpartition(":")
     if not colon:
-        return HostPort("127.0.0.1", _parse_port_number(text))
-    return HostPort(_parse_ip(host_text), _parse_port_number(port_text))
+        return HostPort("127.0.0.1", parse_port(text))
+    return HostPort(_parse_ip(host_text), parse_port(port_text))
 
 
 def parse_console_ip(text: str) -> str:
@@ -149,10 +144,10 @@ def parse_console_ip(text: str) -> str:
 def _parse_host_port(text: str, *, default_port: int) -> HostPort:
     bracket_match = re.fullmatch(r"\[([^\]]*)\](?::([0-9]+))?", text)
     if bracket_match:
-        return HostPort(bracket_match[1], _parse_port_number(bracket_match[2]) if bracket_match[2] else default_port)
+        return HostPort(bracket_match[1], parse_port(bracket_match[2]) if bracket_match[2] else default_port)
     if text.count(":") == 1:
         host_text, _, port_text = text.partition(":")
-        return HostPort(host_text, _parse_port_number(port_text))
+        return HostPort(host_text, parse_port(port_text))
     return HostPort(text, default_port)
 
 

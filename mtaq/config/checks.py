@@ -174,28 +174,24 @@ def check_feedback_port(draft: DraftSettings, problems: ConfigProblems) -> None:
 def check_persistence(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Warn about non-persistent queues, which can lose accepted mail."""
     for name in ("rabbitmq-durable", "rabbitmq-persistent"):
-        assignment = draft.assignments.get(name)
-        if assignment is not None and not getattr(draft.settings.queues, name.replace("-", "_")):
+        if not getattr(draft.settings.queues, name.replace("-", "_")):
             problem = "queued mail is lost when RabbitMQ restarts; set this to true unless that is acceptable"
-            problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+            draft.report_warning(problems, problem, name)
 
 
 def check_proxies(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Warn if anyone may send a PROXY header and so spoof their IP address."""
-    assignment = draft.assignments.get("smtp-proxy")
-    if assignment is not None and draft.settings.reception.smtp_proxy.covers_internet:
+    if draft.settings.reception.smtp_proxy.covers_internet:
         problem = "any client can spoof its IP address and bypass smtp-range; list only your own proxies"
-        problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+        draft.report_warning(problems, problem, "smtp-proxy")
 
 
 def check_extract(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Warn if untrusted clients can choose queues, hosts and source IPs through x-mq headers."""
     for port, options in draft.enabled_ports():
-        names = (f"smtp-range@{port}", "smtp-range")
-        assignment = next((draft.assignments[name] for name in names if name in draft.assignments), None)
-        if assignment is not None and options.smtp_extract == "true" and options.smtp_range.covers_internet:
+        if options.smtp_extract == "true" and options.smtp_range.covers_internet:
             problem = f"port {port} trusts x-mq headers from any client; expected smtp-extract: trusted or false"
-            problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+            draft.report_warning(problems, problem, "smtp-range", port=port)
 
 
 def check_rejects(draft: DraftSettings, problems: ConfigProblems) -> None:
@@ -295,10 +291,10 @@ def check_smarthost(draft: DraftSettings, problems: ConfigProblems) -> None:
 
 def check_dane(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Warn if DANE is enabled without a trusted DNSSEC-validating resolver."""
-    assignment, settings = draft.assignments.get("delivery-tls-policies"), draft.settings
-    if assignment is not None and "dane" in settings.deliver.delivery_tls_policies and not settings.dns.dns_trust_ad:
+    settings = draft.settings
+    if "dane" in settings.deliver.delivery_tls_policies and not settings.dns.dns_trust_ad:
         problem = "dane has no effect without DNSSEC validation; expected dns-trust-ad: true as well"
-        problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+        draft.report_warning(problems, problem, "delivery-tls-policies")
 
 
 def check_failure_reporting(draft: DraftSettings, problems: ConfigProblems) -> None:
@@ -311,10 +307,9 @@ def check_failure_reporting(draft: DraftSettings, problems: ConfigProblems) -> N
 
 def check_attempt_timeout(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Warn if an attempt can outlast RabbitMQ's default consumer timeout of 30 minutes."""
-    assignment = draft.assignments.get("delivery-attempt-timeout")
-    if assignment is not None and draft.settings.deliver.delivery_attempt_timeout > 1700:
+    if draft.settings.deliver.delivery_attempt_timeout > 1700:
         problem = "close to or above RabbitMQ's consumer_timeout of 1800 seconds; raise that first"
-        problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+        draft.report_warning(problems, problem, "delivery-attempt-timeout")
 
 
 _KEYS_ALLOWING_OUTBOX = ("rabbitmq-inbox", "rabbitmq-local", "rabbitmq-dsn", "rabbitmq-tls-reports")

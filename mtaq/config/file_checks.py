@@ -62,16 +62,12 @@ def _check_file(draft: DraftSettings, problems: ConfigProblems, key: str, path: 
         draft.report_error(problems, f"{path} cannot be read: {error.strerror}; expected a PEM file", key, port=port)
         return False
     user = draft.settings.process.user
-    if user and os.geteuid() == 0 and not _user_can_read(user, path):
+    if user and os.geteuid() == 0 and not _has_access(user, "-r", path):
         draft.report_error(
             problems, f"{path} cannot be read by user {user}; expected a file that it can read", key, port=port
         )
         return False
     return True
-
-
-def _user_can_read(user: str, path: str) -> bool:
-    return _has_access(user, "-r", path)
 
 
 _ACCESS_MODES = {"-r": os.R_OK, "-w": os.W_OK, "-x": os.X_OK}

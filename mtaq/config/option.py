@@ -50,11 +50,6 @@ class Option:
         """The default value on this machine, as text."""
         return self.default if isinstance(self.default, str) else self.default()
 
-    @property
-    def documented_default(self) -> str:
-        """The machine-independent default, for the documentation."""
-        return self.default_doc or self.default_text or "none"
-
     def mask(self, text: str) -> str:
         """Return a raw value of this option with its secrets masked."""
         return self.secret(text) if self.secret else text

@@ -111,9 +111,8 @@ def _render_example_option(option: Option) -> str:
     comment = textwrap.fill(
         per_port_marker + option.doc.replace("`", ""), 100, initial_indent="# ", subsequent_indent="# "
     )
-    default = (
-        f"# Default: {option.documented_default.replace('`', '')}.\n" if option.example or option.default_doc else ""
-    )
+    documented_default = (option.default_doc or option.default_text or "none").replace("`", "")
+    default = f"# Default: {documented_default}.\n" if option.example or option.default_doc else ""
     value = option.example or (option.default if isinstance(option.default, str) else "")
     return f"\n{comment}\n{default}#{option.key}: {value}".rstrip() + "\n"
 

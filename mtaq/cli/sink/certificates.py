@@ -27,8 +27,8 @@ _TLS_VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 class SinkAuthority:
     """The temporary CA that signs the sink's certificates."""
 
-    def __init__(self, now: datetime | None = None) -> None:
-        self._now = now or datetime.now(UTC)
+    def __init__(self) -> None:
+        self._now = datetime.now(UTC)
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = _make_x509_name("mtaq sink authority")
         not_before = self._now - timedelta(days=30)

@@ -129,13 +129,6 @@ def _parse_tls_version(text: str) -> TlsVersion:
     return _TLS_VERSIONS[text]
 
 
-def _parse_size(text: str) -> int:
-    size_bytes = parse_byte_count(text)
-    if size_bytes < 1:
-        raise ValueError("expected a size, such as 10MB")
-    return size_bytes
-
-
 def _parse_disabled_extensions(text: str) -> Callable[[Profile], Profile]:
     names = [name.strip().upper() for name in text.split(",")]
     for name in names:
@@ -156,7 +149,7 @@ def _parse_login(text: str) -> Callable[[Profile], Profile]:
 #: The parser of each setting, by script keyword.
 SETTINGS: Mapping[str, Callable[[str], Callable[[Profile], Profile]]] = {
     "hostname": _make_field_setter("hostname", _parse_hostname),
-    "size": _make_field_setter("max_size_bytes", _parse_size),
+    "size": _make_field_setter("max_size_bytes", parse_byte_count),
     "recipients": _make_field_setter("max_recipients", _parse_count),
     "certificate": _make_field_setter("certificate", _parse_certificate),
     "key": _make_field_setter("key", Path),
