@@ -102,11 +102,8 @@ def encode_copy(
     )
 
 
-async def inject_message(broker: Broker, settings: Settings, injection: Injection, *, owner: str = "") -> None:
+async def inject_message(broker: Broker, settings: Settings, injection: Injection) -> None:
     """Publish a message to the outbox and wait for the publisher confirm.
-
-    Args:
-        owner: Who submitted it, for the history: ``token:NAME`` or ``user:NAME``.
 
     Raises:
         BrokerError: The broker did not confirm the message.
@@ -115,7 +112,7 @@ async def inject_message(broker: Broker, settings: Settings, injection: Injectio
     injected_at = utc_now()  # before any delivery event
     await broker.publish(outbox, queue_message, timeout_s=PUBLISH_TIMEOUT_S)
     copy = orjson.loads(queue_message.body), injection.copy_id
-    await asyncio.to_thread(record_injections, settings, [copy], outbox, owner, injected_at)
+    await asyncio.to_thread(record_injections, settings, [copy], outbox, "", injected_at)
 
 
 async def store_if_large(queue_message: QueueMessage, settings: Settings) -> QueueMessage:

@@ -163,32 +163,26 @@ _ROTATION_CHECK_INTERVAL_S: Final = 1.0
 _LOG_FILE_MODE: Final = 0o640
 
 
-def open_sink(
-    targets: Sequence[str],
-    *,
-    log_format: Literal["auto", "json", "console"] = "auto",
-    monotonic: Callable[[], float] = time.monotonic,
-) -> Sink:
+def open_sink(targets: Sequence[str], *, log_format: Literal["auto", "json", "console"] = "auto") -> Sink:
     """Open the log destinations.
 
     Args:
         targets: ``stdout``, ``stderr``, ``syslog`` or file paths; empty disables logging.
         log_format: ``auto`` is human-readable on a terminal and JSON elsewhere.
-        monotonic: A monotonic clock, used to check for log rotation once a second.
 
     Raises:
         OSError: A file cannot be opened.
     """
-    sinks = [_open_target(target, log_format, monotonic) for target in targets]
+    sinks = [_open_target(target, log_format) for target in targets]
     return sinks[0] if len(sinks) == 1 else Tee(sinks)
 
 
-def _open_target(target: str, log_format: str, monotonic: Callable[[], float]) -> Sink:
+def _open_target(target: str, log_format: str) -> Sink:
     if target == "syslog":
         return SyslogSink(format_console_line if log_format == "console" else format_json_line)
     if target in _STANDARD_STREAMS:
         return DescriptorSink(_STANDARD_STREAMS[target], choose_format(log_format, _STANDARD_STREAMS[target]))
-    return FileSink(target, format_console_line if log_format == "console" else format_json_line, monotonic)
+    return FileSink(target, format_console_line if log_format == "console" else format_json_line, time.monotonic)
 
 
 def choose_format(log_format: str, descriptor: int) -> Formatter:

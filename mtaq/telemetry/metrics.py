@@ -55,11 +55,9 @@ def gauge(name: str, help: str, labels: Sequence[str] = ()) -> Gauge:
     return Gauge(name, help, labels, multiprocess_mode="livesum")
 
 
-def histogram(
-    name: str, help: str, labels: Sequence[str] = (), *, buckets: Sequence[float] = DURATION_BUCKETS
-) -> Histogram:
-    """Declare a histogram. The default buckets are for durations in seconds."""
-    return Histogram(name, help, labels, buckets=buckets)
+def histogram(name: str, help: str, labels: Sequence[str] = ()) -> Histogram:
+    """Declare a histogram of durations in seconds."""
+    return Histogram(name, help, labels, buckets=DURATION_BUCKETS)
 
 
 def forget_process(directory: str, pid: int) -> None:

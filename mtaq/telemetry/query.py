@@ -19,6 +19,7 @@ import idna
 
 from mtaq.model.ip import is_ip
 from mtaq.telemetry.event_types import EVENTS
+from mtaq.telemetry.status_text import event_time
 
 FILTERS: dict[str, str] = {
     "to": "recipient address, or part of one",
@@ -74,15 +75,7 @@ _IP_FIELDS = ("peer_ip", "remote_ip", "egress_source", "local_ip")
 
 
 class QueryError(ValueError):
-    """An invalid query term.
-
-    Attributes:
-        token: The term as typed.
-    """
-
-    def __init__(self, token: str, message: str) -> None:
-        super().__init__(message)
-        self.token = token
+    """An invalid query term."""
 
 
 class Term(NamedTuple):
@@ -133,9 +126,9 @@ class Query:
 
     def matches(self, record: Record) -> bool:
         """Return whether a log record matches the query."""
-        if self.since is not None and _parse_event_time(record.get("at")) < self.since:
+        if self.since is not None and event_time(record) < self.since:
             return False
-        if self.until is not None and _parse_event_time(record.get("at")) >= self.until:
+        if self.until is not None and event_time(record) >= self.until:
             return False
         for matches, values in self._required_terms:
             if not any(matches(record, value) for value in values):
@@ -180,9 +173,9 @@ def parse_query(text: str, *, now: datetime) -> Query:
         minus_sign, kind, quoted_value, unquoted_value = match.groups()
         value = (unquoted_value if quoted_value is None else quoted_value).lower()
         if len(terms) == MAX_TERMS:
-            raise QueryError(match[0], f"A search can have at most {MAX_TERMS} terms. Split it into several")
+            raise QueryError(f"A search can have at most {MAX_TERMS} terms. Split it into several")
         if len(value) > MAX_TERM_LENGTH:
-            raise QueryError(match[0], f"A search term can have at most {MAX_TERM_LENGTH} characters")
+            raise QueryError(f"A search term can have at most {MAX_TERM_LENGTH} characters")
         kind = kind and kind.lower()
         if kind is not None and kind not in FILTERS:  # such as "re: invoice" or a URL
             kind, value = None, f"{kind}:{value}"
@@ -195,16 +188,14 @@ def parse_query(text: str, *, now: datetime) -> Query:
         if kind is None:
             kind = "text" if quoted_value is not None else _infer_kind(value)
         elif kind == "code" and not _CODE.fullmatch(value):
-            raise QueryError(match[0], f"{match[0]} is not a reply code. Try code:451, code:4xx or code:5.7.1")
+            raise QueryError(f"{match[0]} is not a reply code. Try code:451, code:4xx or code:5.7.1")
         elif kind == "event" and value not in _EVENT_SEARCH_TERMS:
             suggestion = next(iter(get_close_matches(value, sorted(_EVENT_SEARCH_TERMS), n=1)), "deferred")
-            raise QueryError(match[0], f"{match[0]} is not a known event. Try {minus_sign}event:{suggestion}")
+            raise QueryError(f"{match[0]} is not a known event. Try {minus_sign}event:{suggestion}")
         elif kind in TIME_FILTERS:
             if minus_sign:
                 opposite_kind = "until" if kind == "since" else "since"
-                raise QueryError(
-                    match[0], f"{match[0]} is not valid: {kind} cannot be negated. Try {opposite_kind}:{value}"
-                )
+                raise QueryError(f"{match[0]} is not valid: {kind} cannot be negated. Try {opposite_kind}:{value}")
             time_bounds[kind] = _parse_time(kind, value, now, match[0])
         if value or kind in ("from", "to"):
             terms.append(Term(kind, value, bool(minus_sign)))
@@ -244,18 +235,8 @@ def _parse_time(kind: str, value: str, now: datetime, token: str) -> datetime:
             timestamp += timedelta(days=1, microseconds=-1)
     except (ValueError, OverflowError):
         message = f"{token} is not a time. Try {kind}:2h, {kind}:7d, {kind}:14:00 or {kind}:2026-12-15 (UTC)"
-        raise QueryError(token, message) from None
+        raise QueryError(message) from None
     return timestamp if timestamp.tzinfo is not None else timestamp.replace(tzinfo=UTC)
-
-
-def _parse_event_time(at: object) -> datetime:
-    """Return an event's time, given as a datetime or an ISO string."""
-    if isinstance(at, str):
-        try:
-            at = datetime.fromisoformat(at)
-        except ValueError:
-            at = None
-    return at if isinstance(at, datetime) else datetime.min.replace(tzinfo=UTC)
 
 
 # Matchers, one per filter.

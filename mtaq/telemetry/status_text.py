@@ -226,7 +226,7 @@ def join_with_and(items: Sequence[str]) -> str:
     return " and ".join(filter(None, (", ".join(items[:-1]), items[-1])))
 
 
-def event_time(record: Record) -> datetime:
+def event_time(record: Mapping[str, Any]) -> datetime:
     """Return the time of an event, or ``datetime.min`` if it has none."""
     return _parse_time(record.get("at")) or datetime.min.replace(tzinfo=UTC)
 

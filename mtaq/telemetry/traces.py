@@ -21,6 +21,7 @@ from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, Trace
 
 from mtaq.telemetry.copy_events import get_copy_id
 from mtaq.telemetry.events import Record
+from mtaq.telemetry.tally import ATTEMPT_EVENTS
 from mtaq.version import __version__
 
 _SAMPLED_TRACEPARENT_PATTERN = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f][13579bdf]")
@@ -41,7 +42,6 @@ _SPAN_ATTRIBUTE_NAMES = {
     "enhanced_code": "smtp.reply.status",
     "reply_text": "smtp.reply.text",
 }
-_ATTEMPT_EVENTS = ("delivery.delivered", "delivery.deferred", "delivery.failed")
 
 
 class TraceExporter:
@@ -81,7 +81,7 @@ class TraceExporter:
             times = (int(started_ms) * _NS_PER_MS, int(finished_ms) * _NS_PER_MS)
             if "shape" in record:  # only the first event after the script has a shape
                 yield self._make_span("script", parent, root, SpanKind.CONSUMER, *times, record)
-        if event in _ATTEMPT_EVENTS:
+        if event in ATTEMPT_EVENTS:
             context = _make_span_context(match[1], _derive_span_id(record, f"attempt {record.get('attempt')}"))
             yield self._make_span("deliver", context, parent, SpanKind.CLIENT, start_ns, end_ns, record)
 

@@ -77,7 +77,7 @@ class DomainChecks:
         return [(topic, finding) for topic, findings in zip(checks, results, strict=True) for finding in findings]
 
     def _key_applies(self, key: DkimKey) -> bool:
-        if key.expires_at is not None and key.expires_at <= self.now:
+        if key.is_expired(self.now):
             return False
         domain = parse_domain(self.domain)  # keys use the Unicode form
         return key.domain == domain or not set(key.signs).isdisjoint(covering_domains(domain))

@@ -44,12 +44,7 @@ def list_source_ips(settings: Settings, rules: RulesByType, observed_ips: Iterab
     Covers ``smtp-default-ips``, source rules, pools and any *observed_ips*. Falls back to this host's addresses.
     """
     now = utc_now()
-    active_rules = [
-        rule
-        for name in SOURCE_RULE_TYPES
-        for rule in rules.get(name, ())
-        if rule.expires_at is None or rule.expires_at > now
-    ]
+    active_rules = [rule for name in SOURCE_RULE_TYPES for rule in rules.get(name, ()) if not rule.is_expired(now)]
     ehlo_names = {rule.ip: rule.ehlo_name for rule in active_rules if isinstance(rule, Source)}
     pool_ips = [member.ip for rule in active_rules if isinstance(rule, Pool) for member in rule.members]
     ips = [*settings.deliver.smtp_default_ips, *ehlo_names, *pool_ips, *observed_ips] or list_host_ips()

@@ -116,7 +116,7 @@ def test_transaction_is_found_by_any_recipient_or_id():
 def test_invalid_term_error_suggests_a_valid_one(text):
     with pytest.raises(QueryError, match="Try ") as caught:
         parse_query(f"to:ann {text}", now=NOW)
-    assert caught.value.token == text
+    assert str(caught.value).startswith(f"{text} ")
 
 
 @pytest.mark.parametrize(
