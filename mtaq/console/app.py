@@ -37,6 +37,7 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
     """
     app = FastAPI(title="mtaq", version=__version__, docs_url=None, redoc_url=None, openapi_url="/api/v1/openapi.json")
     app.state.console = console
+    app.state.recent_actions = {}  # for flash messages and Undo, by token
     data_directory = Path(console.settings_now.process.data_directory)
     app.state.once = console.stores.open_api_requests()
     storage = console.settings_now.storage

@@ -168,8 +168,8 @@ class Console:
         self._reload_lock, self._reload_started_at = asyncio.Lock(), 0.0
         self.changes = AuditLog(settings.database_address)
         self.message_queries = MessageQueries(settings, self._index_path, history)
-        self.mail = MailActions(self._state, self.message_queries, self.changes.record)
         self.suppressed = SuppressionService(settings.database_address)
+        self.mail = MailActions(self._state, self.message_queries, self.suppressed, self.changes.record)
         self.uploads = Uploads()
         self.identity = IdentityStatus(self._state, settings, self.keys)
         self._health = HealthMonitor(self._state, events)

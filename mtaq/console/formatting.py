@@ -76,12 +76,12 @@ def format_size(size_bytes: float | None) -> str:
     return f"{size_bytes:.0f} bytes"
 
 
-def format_time(timestamp: datetime | None, *, now: datetime | None = None, seconds: bool = False) -> str:
+def format_time(timestamp: datetime | None, *, now: datetime | None = None) -> str:
     """Format a time of day in UTC, adding the date unless it is today."""
     if timestamp is None:
         return UNKNOWN
     timestamp = timestamp.astimezone(UTC)
-    text = f"{timestamp:%H:%M:%S}" if seconds else f"{timestamp:%H:%M}"
+    text = f"{timestamp:%H:%M}"
     return text if now is None or timestamp.date() == now.astimezone(UTC).date() else f"{format_day(timestamp)}, {text}"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from mtaq.broker.setup import is_embedded
 from mtaq.config import Settings
 from mtaq.console.health.expiry import ResourceMonitor
 from mtaq.console.mail.history_reader import HistoryReader
@@ -72,5 +73,4 @@ class ConsoleState:
 
     def broker_name(self) -> str:
         """Return the broker's display name."""
-        is_embedded = self.settings.queues.rabbitmq_address[0].startswith("embedded:")
-        return "The queue" if is_embedded else "RabbitMQ"
+        return "The queue" if is_embedded(self.settings) else "RabbitMQ"

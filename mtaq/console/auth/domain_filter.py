@@ -18,7 +18,7 @@ def filter_event(record: Record, domains: Sequence[str] | None) -> Record | None
     """
     if domains is None or _is_visible(str(record.get("reverse_path") or ""), domains):
         return record
-    visible_recipients = [address for address in _list_recipients(record) if _is_visible(address, domains)]
+    visible_recipients = [address for address in split_recipients(record) if _is_visible(address, domains)]
     if not visible_recipients:
         return None
     recipient_count_field = {"recipients": len(visible_recipients)} if "recipients" in record else {}
@@ -33,7 +33,7 @@ def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str)
     filtered_records: list[Record] = []
     hidden_attempt_keys = set()
     for record in records:
-        recipients = _list_recipients(record)
+        recipients = split_recipients(record)
         if not recipients or _is_visible(str(record.get("reverse_path", sender)), domains):
             filtered_records.append(record)
         elif record.get("event") == "message.accepted" and (record.get("reverse_path") or "").lower() == sender:
@@ -56,10 +56,6 @@ def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str)
 
 def _make_attempt_key(record: Record) -> tuple[Any, Any]:
     return get_copy_id(record), record.get("attempt")
-
-
-def _list_recipients(record: Record) -> list[str]:
-    return split_recipients(record)
 
 
 def _is_visible(address: str, domains: Sequence[str]) -> bool:

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from mtaq.admin.resend import ResendResult, resend_messages
 from mtaq.admin.resend_search import Copy, classify_status
-from mtaq.console.auth.viewer import get_current_author
 from mtaq.console.formatting import spell_count
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import FAILED
@@ -22,17 +21,14 @@ from mtaq.console.mail.selection import MAX_SELECTED_MESSAGES, MessageSelection
 from mtaq.console.pages.forms import parse_arguments
 from mtaq.console.problems import FieldError
 from mtaq.console.queues.actions import flush, require_broker
+from mtaq.console.rules.suppressions import SuppressionService
 from mtaq.console.schemas import Chip, Effect, MessageRow
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now
-from mtaq.rules.blocking import run_in_thread
-from mtaq.rules.database import open_database
 from mtaq.rules.rule import build_from_arguments, declared_arguments
 from mtaq.rules.suppression_store import SuppressionStore
 from mtaq.rules.suppressions import Suppression
 from mtaq.rules.values import normalize_address, parse_address
-
-QUERY_TIMEOUT_S = 10.0
 
 #: Finds a resend of a copy, or of one of its resends, that has not failed.
 _FIND_REPLACEMENT_SQL = (
@@ -57,9 +53,12 @@ class SuppressionChange(NamedTuple):
 class MailActions:
     """Retry, resend and suppress actions for selected messages."""
 
-    def __init__(self, state: ConsoleState, queries: MessageQueries, audit: AuditRecorder) -> None:
+    def __init__(
+        self, state: ConsoleState, queries: MessageQueries, suppressions: SuppressionService, audit: AuditRecorder
+    ) -> None:
         self._state = state
         self._queries = queries
+        self._suppressions = suppressions
         self._record_audit = audit
 
     async def _select_rows(self, selection: MessageSelection) -> list[MessageRow]:
@@ -159,17 +158,13 @@ class MailActions:
         ]
         reason, expires_at = entries[0].reason, entries[0].expires_at
 
-        def apply_change() -> SuppressionChange:
-            with open_database(self._state.settings.database_address, author=get_current_author()) as database:
-                store = SuppressionStore(database)
-                replaced = [
-                    existing_entry for entry in entries if (existing_entry := store.find(entry, now)) is not None
-                ]
-                if not dry_run:
-                    store.put(entries, now=now)
-                return SuppressionChange(entries, replaced)
+        def apply_change(store: SuppressionStore) -> SuppressionChange:
+            replaced = [existing_entry for entry in entries if (existing_entry := store.find(entry, now)) is not None]
+            if not dry_run:
+                store.put(entries, now=now)
+            return SuppressionChange(entries, replaced)
 
-        change = await run_in_thread(apply_change, timeout_s=QUERY_TIMEOUT_S)
+        change = await self._suppressions.with_store(apply_change)
         address_list = list(addresses)
         recipients_text = address_list[0] if len(address_list) == 1 else spell_count(len(address_list), "recipient")
         expiry_text = (
@@ -200,13 +195,12 @@ class MailActions:
     async def undo(self, change: SuppressionChange) -> None:
         """Remove the added suppressions and restore those that they replaced."""
 
-        def apply_change() -> None:
+        def apply_change(store: SuppressionStore) -> None:
             now = utc_now()
-            with open_database(self._state.settings.database_address, author=get_current_author()) as database:
-                SuppressionStore(database).remove(change.added, now=now)
-                SuppressionStore(database).put(change.replaced, now=now)
+            store.remove(change.added, now=now)
+            store.put(change.replaced, now=now)
 
-        await run_in_thread(apply_change, timeout_s=QUERY_TIMEOUT_S)
+        await self._suppressions.with_store(apply_change)
 
 
 def _mark_replaced(index: MailIndex, copies: Sequence[Copy]) -> None:

@@ -37,7 +37,6 @@ class MailDigest:
     """A snapshot of aggregate statistics.
 
     Attributes:
-        at: The time of the snapshot.
         sites: The backlog by site, excluding messages waiting for the consumer script.
         causes: Message counts by cause.
         last_at: The latest scheduled attempt for each cause.
@@ -45,7 +44,6 @@ class MailDigest:
         latencies_s: The sorted latencies of recent deliveries.
     """
 
-    at: float = 0.0
     sites: dict[str, SiteBacklog] = field(default_factory=dict)
     causes: dict[str, int] = field(default_factory=dict)
     last_at: dict[str, float] = field(default_factory=dict)
@@ -81,7 +79,7 @@ def _find_common_reply(index: MailIndex, site: str | None) -> str:
 
 def build_digest(index: MailIndex, now: float) -> MailDigest:
     """Compute aggregate statistics from the message index. This takes milliseconds, or longer with a large backlog."""
-    digest = MailDigest(at=now)
+    digest = MailDigest()
     rows = index.query(
         "SELECT name, cause, count(*), min(at), max(next_at) FROM messages LEFT JOIN sites ON sites.id = site"
         " WHERE state = ? AND cause NOT IN ('script', 'queued') GROUP BY site, cause",

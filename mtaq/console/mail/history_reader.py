@@ -22,6 +22,7 @@ from mtaq.console.mail.indexing import to_unix_time
 from mtaq.console.stats.replies import ReplyStats
 from mtaq.storage.history.files import list_history_files, parse_line
 from mtaq.storage.history.local import HistoryExchange
+from mtaq.telemetry.tally import ATTEMPT_EVENTS
 
 READ_INTERVAL_S = 1.0
 _CATCH_UP_POLL_S = 0.01
@@ -43,7 +44,6 @@ class HistoryReader:
         digest: Aggregate statistics from the index, refreshed every few seconds.
         replies: Recent SMTP replies by site.
         baseline_failure_rates: Last week's failure rate for each site that had failures.
-        is_behind: Whether unread data remained after the last read.
         exchange: Adds the other hosts' history to *directory*.
     """
 
@@ -62,7 +62,6 @@ class HistoryReader:
         self.digest = MailDigest()
         self.replies = ReplyStats()
         self.baseline_failure_rates: Mapping[str, float] = {}
-        self.is_behind = False
         self.exchange = exchange
         self._directory = directory
         self._index_path = index
@@ -119,8 +118,8 @@ class HistoryReader:
         while not self._stopping.is_set():
             self._wakeup.clear()
             started_at = time.monotonic()
-            self.is_behind = self._read_chunks(index, positions)
-            if not self.is_behind:
+            is_behind = self._read_chunks(index, positions)
+            if not is_behind:
                 self._read_until = started_at
             now = time.time()
             if now >= next_digest_at:
@@ -133,7 +132,7 @@ class HistoryReader:
                 next_baseline_at = now + BASELINE_INTERVAL_S
                 index.compact_counts(now, self._max_age_s)
                 self.baseline_failure_rates = index.baseline_failure_rates(now)
-            if not self.is_behind:
+            if not is_behind:
                 self._wakeup.wait(READ_INTERVAL_S)
 
     def _read_chunks(self, index: MailIndex, positions: dict[str, int]) -> bool:
@@ -160,10 +159,7 @@ class HistoryReader:
         now = time.time()
         recent_records = [record for record in records if now - to_unix_time(record["at"]) < MAX_EVENT_AGE_S]
         for record in recent_records:
-            if str(record.get("event")) in _ATTEMPT_EVENTS:
+            if str(record.get("event")) in ATTEMPT_EVENTS:
                 self.replies.add(record, now)
         if recent_records:
             self._on_events(recent_records)
-
-
-_ATTEMPT_EVENTS = frozenset({"delivery.delivered", "delivery.deferred", "delivery.failed"})

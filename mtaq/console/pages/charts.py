@@ -205,9 +205,7 @@ def build_traffic_chart(rates: Rates) -> Chart:
         _compute_rate_per_minute(rates, "delivered"),
     )
     lines = [Series("Delivered", "gone", delivered_rates), Series("Received", "plain", received_rates, is_dashed=True)]
-    return Chart(
-        rates.starts_at, timedelta(seconds=rates.step_s), lines, _compute_shares(rates), _list_chart_events(rates)
-    )
+    return _build_chart(rates, lines)
 
 
 def build_site_traffic_chart(rates: Rates) -> Chart:
@@ -221,9 +219,7 @@ def build_site_traffic_chart(rates: Rates) -> Chart:
             for delivered_rate, held_rate in zip(delivered_rates, held_rates, strict=True)
         ]
         lines.append(Series("Held", "held", stacked_rates, is_dashed=True))
-    return Chart(
-        rates.starts_at, timedelta(seconds=rates.step_s), lines, _compute_shares(rates), _list_chart_events(rates)
-    )
+    return _build_chart(rates, lines)
 
 
 def _compute_rate_per_minute(rates: Rates, name: str) -> list[float | None]:
@@ -250,8 +246,9 @@ def _compute_shares(rates: Rates) -> list[Series]:
     ]
 
 
-def _list_chart_events(rates: Rates) -> list[tuple[datetime, str]]:
-    return [(mark.at, mark.text) for mark in rates.marks]
+def _build_chart(rates: Rates, lines: Sequence[Series]) -> Chart:
+    events = [(mark.at, mark.text) for mark in rates.marks]
+    return Chart(rates.starts_at, timedelta(seconds=rates.step_s), lines, _compute_shares(rates), events)
 
 
 class WaitingColumn(NamedTuple):

@@ -42,17 +42,9 @@ class CompletedAction(NamedTuple):
     deadline_s: float
 
 
-def _get_recent_actions(request: Request) -> dict[str, CompletedAction]:
-    state = request.app.state
-    if not hasattr(state, "recent_actions"):
-        state.recent_actions = {}
-    actions: dict[str, CompletedAction] = state.recent_actions
-    return actions
-
-
 def redirect_with_flash(request: Request, text: str, undo: Undo | None, return_url: str) -> RedirectResponse:
     """Redirect to a page and show a flash message there, with an optional undo button."""
-    actions = _get_recent_actions(request)
+    actions: dict[str, CompletedAction] = request.app.state.recent_actions
     while len(actions) >= MAX_ACTIONS:
         actions.pop(next(iter(actions)))
     token = secrets.token_urlsafe(12)
@@ -72,7 +64,7 @@ async def change_rules_with_undo(
 def get_flash(request: Request) -> dict[str, Any] | None:
     """Return the flash message for this request, or ``None`` if there is none or it has expired."""
     token = request.query_params.get("done", "")
-    action = _get_recent_actions(request).get(token)
+    action = request.app.state.recent_actions.get(token)
     if action is None or action.deadline_s < time.monotonic():
         return None
     undo = None if action.undo is None else public_path(request, f"/undo/{token}")
@@ -82,7 +74,7 @@ def get_flash(request: Request) -> dict[str, Any] | None:
 @router.post("/undo/{token}", name="page:undo")
 async def undo(request: Request, token: str) -> RedirectResponse:
     """Revert a recent action, or say that it is too late."""
-    actions = _get_recent_actions(request)
+    actions: dict[str, CompletedAction] = request.app.state.recent_actions
     action = actions.pop(token, None)
     if action is None or action.undo is None or action.deadline_s < time.monotonic():
         return_url = public_path(request, get_referring_path(request)) if action is None else action.return_url

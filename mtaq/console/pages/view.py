@@ -17,7 +17,6 @@ from fastapi import FastAPI, Request
 from fastapi.responses import HTMLResponse, RedirectResponse
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
-from starlette.routing import NoMatchFound
 
 from mtaq.console import formatting
 from mtaq.console.auth.permissions import allows_domain_users
@@ -47,7 +46,6 @@ TEMPLATES.filters |= {
     ),
     "json": lambda value: json.dumps(value, indent=2, ensure_ascii=False),
     "clock": formatting.format_time,
-    "day": formatting.format_day,
     "tenths": lambda timestamp: f"{timestamp:%H:%M:%S}.{timestamp.microsecond // 100_000}",
 }
 
@@ -175,20 +173,9 @@ def build_layout_context(request: Request, frame: Frame, menu_key: str) -> dict[
     }
 
 
-def _route_exists(request: Request, route: str, **parts: str) -> bool:
-    """Return whether a route with this name is registered."""
-    try:
-        _get_route_path(request.app, route, tuple(parts.items()))
-    except NoMatchFound:
-        return False
-    return True
-
-
 def _is_accessible(request: Request, item: MenuEntry, frame: Frame) -> bool:
     """Return whether a menu item's page exists and the current user can access it."""
-    return _route_exists(request, item.route) and (
-        frame.domains is None or allows_domain_users(_get_route_path(request.app, item.route, ()))
-    )
+    return frame.domains is None or allows_domain_users(_get_route_path(request.app, item.route, ()))
 
 
 def _format_domains(frame: Frame) -> str:
@@ -227,7 +214,6 @@ def render_page(
         "url": url,
         "may": may,
         "flash": get_flash(request),
-        "exists": lambda route, **parts: _route_exists(request, route, **parts),
         "public_path": partial(public_path, request),
         "static": lambda name: public_path(request, static_path(name)),
         "draw_spark": build_sparkline,

@@ -26,7 +26,6 @@ from mtaq.console.schemas.rules import (
     RuleRow,
     SettingList,
     SettingRow,
-    TokenRow,
 )
 from mtaq.console.schemas.suppressions import ImportEffect, InvalidLine, SuppressionList, SuppressionRow
 from mtaq.console.schemas.traffic import (
@@ -94,7 +93,6 @@ __all__ = [
     "TailBatch",
     "TimeSpan",
     "Token",
-    "TokenRow",
     "Tone",
     "TraceDetails",
     "TraceRow",

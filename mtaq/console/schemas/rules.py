@@ -92,18 +92,6 @@ class SettingList(ResponseModel):
     rows: list[SettingRow]
 
 
-class TokenRow(ResponseModel):
-    """An API token. The secret itself is shown only at creation."""
-
-    id: str
-    name: str
-    scopes: list[str]
-    expires_at: datetime | None
-    created_at: datetime
-    created_by: str
-    used_at: datetime | None
-
-
 class ChangeRow(ResponseModel):
     """A record in the audit log."""
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import UTC, datetime
 
 from mtaq.console.formatting import format_duration, format_percent, pluralize, spell_count
 from mtaq.console.mail.digest import HOLD_CAUSES, SiteBacklog
@@ -235,27 +234,22 @@ def _build_source_rows(state: ConsoleState, site: str, warm_ups: Mapping[str, fl
     ehlo_names = {getattr(rule, "ip", ""): getattr(rule, "ehlo_name", "") for rule in state.rules.get("sources", ())}
     rows = []
     for source, counts in state.traffic.counts_by_source(site).items():
-        rejected_at = _find_last_rejection_time(state, site, source)
+        is_rejected = _was_recently_rejected(state, site, source)
         rows.append(
             SiteSource(
                 source=source, name=ehlo_names.get(source, ""), connections=None,
                 per_minute=counts.total("delivered", now, 60),
                 first_try=ratio(counts, "first_delivered", "first", now, HOUR_S),
-                standing=Chip(text="Recently rejected", tone="later") if rejected_at else Chip(text="In use"),
+                standing=Chip(text="Recently rejected", tone="later") if is_rejected else Chip(text="In use"),
                 warm_up=warm_ups.get(source),
             )
         )  # fmt: skip
     return sorted(rows, key=lambda row: (-row.per_minute, row.source))
 
 
-def _find_last_rejection_time(state: ConsoleState, site: str, source: str) -> datetime | None:
-    """Return when the site last rejected an SMTP session from this source IP, if that was logged recently."""
-    for event_record in reversed(state.traffic.events):
-        fields = event_record.fields
-        if (
-            event_record.event == "delivery.unwelcome"
-            and fields.get("site") == site
-            and fields.get("egress_source") == source
-        ):
-            return datetime.fromtimestamp(event_record.at, UTC)
-    return None
+def _was_recently_rejected(state: ConsoleState, site: str, source: str) -> bool:
+    """Return whether the site recently rejected an SMTP session from this source IP."""
+    return any(
+        event == "delivery.unwelcome" and fields.get("site") == site and fields.get("egress_source") == source
+        for _, event, fields in state.traffic.events
+    )

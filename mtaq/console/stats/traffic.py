@@ -67,7 +67,6 @@ class InstanceEvent(NamedTuple):
     """A log event about an instance."""
 
     at: int
-    node: str
     event: str
     fields: dict[str, Any]
 
@@ -199,7 +198,7 @@ class TrafficStats:
         for event_record in frame["notes"]:
             fields = dict(event_record)
             event = str(fields.pop("event"))
-            self.events.append(InstanceEvent(at, node, event, fields))
+            self.events.append(InstanceEvent(at, event, fields))
             self.timeline.add_event(at, event, fields)
 
     def add_counts(self, at: int, counts: Iterable[Sequence[Any]]) -> None:
