@@ -43,28 +43,20 @@ from mtaq.console.rules.effects import describe_affected_mail, describe_effects
 from mtaq.console.rules.imports import Uploads
 from mtaq.console.rules.nouns import get_rule_noun
 from mtaq.console.rules.suppressions import SuppressionService
-from mtaq.console.schemas import (
-    Chip,
+from mtaq.console.schemas.clients import ClientList
+from mtaq.console.schemas.common import Chip
+from mtaq.console.schemas.mail import CancelEffect, MessageHeaders, MessageList, TraceDetails, Transcript
+from mtaq.console.schemas.rules import Effect, PurgeEffect, ReportTable, RuleList, RuleRow, SettingList
+from mtaq.console.schemas.traffic import (
     Dashboard,
     DeadLetterGroup,
-    Effect,
     Frame,
-    MessageList,
-    PurgeEffect,
     QueueList,
     QueueMessages,
     ReplyGroup,
-    ReportTable,
-    RuleList,
-    RuleRow,
-    SettingList,
     SiteDetails,
     SiteList,
-    TraceDetails,
-    Transcript,
 )
-from mtaq.console.schemas.clients import ClientList
-from mtaq.console.schemas.mail import CancelEffect, MessageHeaders
 from mtaq.console.settings import list_settings, read_settings_in_force
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats import timeline

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from mtaq.console.auth.domain_filter import filter_event
-from mtaq.console.schemas import TailBatch
+from mtaq.console.schemas.traffic import TailBatch
 from mtaq.model.times import utc_now
 from mtaq.storage.history.files import HistoryFollower
 from mtaq.telemetry.events import EventLog

@@ -8,7 +8,8 @@ from pathlib import Path
 
 from mtaq.config import Settings, merge_live
 from mtaq.config.table import OPTIONS
-from mtaq.console.schemas import Headline, SettingList, SettingRow
+from mtaq.console.schemas.common import Headline
+from mtaq.console.schemas.rules import SettingList, SettingRow
 from mtaq.limits.deadlines import scale_deadline
 from mtaq.runtime.ipc.control_socket import send_control_request
 from mtaq.runtime.ipc.run_directory import find_supervisors

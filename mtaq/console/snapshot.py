@@ -10,7 +10,7 @@ from mtaq.config import Settings
 from mtaq.console.health.expiry import ResourceMonitor
 from mtaq.console.mail.history_reader import HistoryReader
 from mtaq.console.queues.monitor import QueueMonitor
-from mtaq.console.schemas import Headline
+from mtaq.console.schemas.common import Headline
 from mtaq.console.stats.limits import SharedCounters, reopen_if_replaced
 from mtaq.console.stats.traffic import SILENT_AFTER_S, ProcessStatus, TrafficStats
 from mtaq.rules.rule import Rule

@@ -16,7 +16,8 @@ from mtaq.console.auth.viewer import viewer
 from mtaq.console.mail.visibility import get_owner_name
 from mtaq.console.problems import FieldError
 from mtaq.console.queues.actions import require_broker
-from mtaq.console.schemas import Chip, Effect
+from mtaq.console.schemas.common import Chip
+from mtaq.console.schemas.rules import Effect
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.address import Address
 from mtaq.model.coercion import coerce_address

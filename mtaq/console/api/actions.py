@@ -11,7 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field, create_model
 
 from mtaq.console.api.idempotency import IdempotencyKey, IdempotentRoute, SharedKeyRoute
 from mtaq.console.api.queries import ConsoleDep
-from mtaq.console.schemas import Effect, PurgeEffect
+from mtaq.console.schemas.rules import Effect, PurgeEffect
 from mtaq.rules.rule import Argument, RuleType, get_rule_arguments
 from mtaq.rules.types import RULE_TYPES
 

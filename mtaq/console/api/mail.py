@@ -12,8 +12,8 @@ from mtaq.console.api.actions import DryRun
 from mtaq.console.api.idempotency import IdempotencyKey, IdempotentRoute
 from mtaq.console.api.queries import ConsoleDep
 from mtaq.console.mail.selection import MAX_SELECTED_MESSAGES, MessageSelection
-from mtaq.console.schemas import Effect, MessageList, TraceDetails, Transcript
-from mtaq.console.schemas.mail import CancelEffect, MessageHeaders
+from mtaq.console.schemas.mail import CancelEffect, MessageHeaders, MessageList, TraceDetails, Transcript
+from mtaq.console.schemas.rules import Effect
 
 router = APIRouter(route_class=IdempotentRoute)
 

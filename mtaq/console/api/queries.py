@@ -9,19 +9,8 @@ from fastapi import APIRouter, Depends, HTTPException, Query, Request
 from fastapi.responses import StreamingResponse
 
 from mtaq.console.console import Console
-from mtaq.console.schemas import (
-    ChangeList,
-    Dashboard,
-    Frame,
-    QueueList,
-    QueueMessages,
-    ReplyGroup,
-    ReportTable,
-    RuleList,
-    SettingList,
-    SiteDetails,
-    SiteList,
-)
+from mtaq.console.schemas.rules import ChangeList, ReportTable, RuleList, SettingList
+from mtaq.console.schemas.traffic import Dashboard, Frame, QueueList, QueueMessages, ReplyGroup, SiteDetails, SiteList
 from mtaq.console.stats.rates import Span
 from mtaq.rules.rule import RuleType
 from mtaq.rules.types import RULE_TYPES

@@ -20,7 +20,9 @@ from mtaq.console.pages.forms import parse_arguments
 from mtaq.console.pages.suppressions import build_import
 from mtaq.console.problems import FieldError
 from mtaq.console.rules.imports import MAX_UPLOAD_BYTES
-from mtaq.console.schemas import Chip, Effect, ImportEffect, SuppressionList
+from mtaq.console.schemas.common import Chip
+from mtaq.console.schemas.rules import Effect
+from mtaq.console.schemas.suppressions import ImportEffect, SuppressionList
 from mtaq.model.times import utc_now
 from mtaq.rules.rule import Argument, build_from_arguments, declared_arguments
 from mtaq.rules.suppressions import Suppression, declare_removal_arguments

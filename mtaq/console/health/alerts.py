@@ -15,7 +15,8 @@ from mtaq.admin.diagnostics.health.observation import Observation, QueueStatus, 
 from mtaq.admin.diagnostics.health.problem import Problem
 from mtaq.console.health.trends import check_trends
 from mtaq.console.pace import Pace
-from mtaq.console.schemas import Alert, Button, Tone
+from mtaq.console.schemas.common import Button, Tone
+from mtaq.console.schemas.traffic import Alert
 from mtaq.console.settings import read_settings_in_force
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.site_names import display_name

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 
 from mtaq.console.formatting import format_duration, format_time, pluralize, spell_count
-from mtaq.console.schemas import Alert, Bar, Dashboard, Headline, PipelineStage, Tone
+from mtaq.console.schemas.common import Bar, Headline, Tone
+from mtaq.console.schemas.traffic import Alert, Dashboard, PipelineStage
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.flow import (
     compute_inbox_in_rate,

@@ -13,7 +13,7 @@ from mtaq.admin.diagnostics.source_ips import PtrState
 from mtaq.config import Settings
 from mtaq.console.formatting import pluralize, spell_count
 from mtaq.console.health.dns_checks import DnsMonitor
-from mtaq.console.schemas import Chip, Headline, Tone
+from mtaq.console.schemas.common import Chip, Headline, Tone
 from mtaq.console.schemas.identity import AddressList, AddressRow, CertificateRow, KeyRow, SigningStatus
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.traffic import HOUR_S

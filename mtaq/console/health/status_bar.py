@@ -7,7 +7,8 @@ from datetime import UTC, datetime
 
 from mtaq.console.auth.viewer import Viewer
 from mtaq.console.formatting import pluralize
-from mtaq.console.schemas import Alert, Chip, Frame, InstanceState, Tone
+from mtaq.console.schemas.common import Chip, Tone
+from mtaq.console.schemas.traffic import Alert, Frame, InstanceState
 from mtaq.console.snapshot import ConsoleState
 
 _PAGE_BY_ALERT = {

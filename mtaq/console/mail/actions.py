@@ -22,7 +22,9 @@ from mtaq.console.pages.forms import parse_arguments
 from mtaq.console.problems import FieldError
 from mtaq.console.queues.actions import flush, require_broker
 from mtaq.console.rules.suppressions import SuppressionService
-from mtaq.console.schemas import Chip, Effect, MessageRow
+from mtaq.console.schemas.common import Chip
+from mtaq.console.schemas.mail import MessageRow
+from mtaq.console.schemas.rules import Effect
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now
 from mtaq.rules.rule import build_from_arguments, declared_arguments

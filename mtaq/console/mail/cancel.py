@@ -14,7 +14,7 @@ from mtaq.console.mail.queries import CATCH_UP_TIMEOUT_S, SELECTION_TIMEOUT_S, M
 from mtaq.console.mail.selection import MessageSelection
 from mtaq.console.mail.status import is_in_inbox
 from mtaq.console.problems import FieldError
-from mtaq.console.schemas import Chip
+from mtaq.console.schemas.common import Chip
 from mtaq.console.schemas.mail import CancelEffect, CancelResult
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now

@@ -13,7 +13,7 @@ from mtaq.console.mail.headers import find_queued_message, is_queued
 from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.mail.selection import MessageSelection
 from mtaq.console.problems import FieldError
-from mtaq.console.schemas import MessageRow
+from mtaq.console.schemas.mail import MessageRow
 from mtaq.console.snapshot import ConsoleState
 from mtaq.deliver.contents import ContentLoader, needs_store
 from mtaq.deliver.intake import prepare_content

@@ -21,7 +21,7 @@ from mtaq.console.mail.selection import MessageSelection
 from mtaq.console.mail.status import build_message_row
 from mtaq.console.mail.traces import find_trace
 from mtaq.console.mail.visibility import find_by_id, find_by_transaction_id
-from mtaq.console.schemas import MessageList, MessageRow, TraceDetails
+from mtaq.console.schemas.mail import MessageList, MessageRow, TraceDetails
 from mtaq.limits.deadlines import scale_deadline
 from mtaq.model.times import utc_now
 from mtaq.rules.blocking import run_in_thread

@@ -15,7 +15,8 @@ from mtaq.console.mail.scan import PAGE_SIZE as PAGE_SIZE
 from mtaq.console.mail.scan import ResultPage, find_page
 from mtaq.console.mail.status import build_message_row
 from mtaq.console.problems import parse_cursor
-from mtaq.console.schemas import Headline, MessageList, MessageRow, Token
+from mtaq.console.schemas.common import Headline
+from mtaq.console.schemas.mail import MessageList, MessageRow, Token
 from mtaq.telemetry.query import FILTERS, TIME_FILTERS, Query, Term, parse_query
 
 #: The number of candidates considered when suggesting a similar address.

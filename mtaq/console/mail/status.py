@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 from mtaq.console.formatting import format_time
 from mtaq.console.mail.index import IndexRow
 from mtaq.console.mail.indexing import CONSUMED, DELIVERED, FAILED, REFUSED, STATES, UNKNOWN, WAITING
-from mtaq.console.schemas import MessageRow, Tone
-from mtaq.console.schemas.mail import MessageAction, Status
+from mtaq.console.schemas.common import Tone
+from mtaq.console.schemas.mail import MessageAction, MessageRow, Status
 from mtaq.storage.history.pending import SYNTHETIC_ID_PREFIX
 from mtaq.telemetry.event_types import CANCELLED, REPEATED
 from mtaq.telemetry.status_text import SUPPRESSED, MessageStatus, build_customer_reply

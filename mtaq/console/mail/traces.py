@@ -14,7 +14,8 @@ from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import REFUSED
 from mtaq.console.mail.status import build_message_row, get_last_change_time
 from mtaq.console.mail.visibility import find_visible_message, is_limited_to_own_mail
-from mtaq.console.schemas import Headline, TimeSpan, Tone, TraceDetails, TraceRow, Transcript, TranscriptLine
+from mtaq.console.schemas.common import Headline, Tone
+from mtaq.console.schemas.mail import TimeSpan, TraceDetails, TraceRow, Transcript, TranscriptLine
 from mtaq.feedback.tokens import mask_return_paths
 from mtaq.storage.history.files import HistorySearch
 from mtaq.storage.history.lookup import find_unverified_links

@@ -14,7 +14,8 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from mtaq.console.formatting import format_duration, format_short_number, format_time
-from mtaq.console.schemas import DueBucket, Rates
+from mtaq.console.schemas.common import Rates
+from mtaq.console.schemas.traffic import DueBucket
 
 #: Chart dimensions in viewBox units.
 RATES_HEIGHT, SHARES_HEIGHT, SPARK_WIDTH, SPARK_HEIGHT = 172, 48, 120, 20

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from mtaq.config.providers import load_smarthost_providers
 from mtaq.console.pages.form_layouts import FORM_LAYOUTS, TEST_LABELS, FieldLabel, FormLayout
 from mtaq.console.problems import FieldError
-from mtaq.console.schemas import RuleRow
+from mtaq.console.schemas.rules import RuleRow
 from mtaq.model.ip import is_ip
 from mtaq.model.masking import MASK, mask_properties
 from mtaq.rules.rule import Argument, RuleTestCommand, RuleType, get_rule_arguments, secret_fields

@@ -10,7 +10,8 @@ from fastapi.responses import Response, StreamingResponse
 
 from mtaq.console import formatting
 from mtaq.console.pages.view import link, redirect_to, render_page
-from mtaq.console.schemas import Frame, Headline
+from mtaq.console.schemas.common import Headline
+from mtaq.console.schemas.traffic import Frame
 from mtaq.model.times import utc_now
 from mtaq.telemetry.query import QueryError, parse_query
 

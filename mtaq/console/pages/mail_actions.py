@@ -17,7 +17,8 @@ from mtaq.console.pages.traffic import join_sentences
 from mtaq.console.pages.undo import redirect_with_flash
 from mtaq.console.pages.view import link, render_page
 from mtaq.console.problems import FieldError
-from mtaq.console.schemas import Effect, Headline
+from mtaq.console.schemas.common import Headline
+from mtaq.console.schemas.rules import Effect
 
 router = APIRouter()
 

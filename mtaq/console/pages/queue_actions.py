@@ -17,7 +17,7 @@ from mtaq.console.pages.undo import redirect_with_flash
 from mtaq.console.pages.view import link, render_page
 from mtaq.console.problems import FieldError
 from mtaq.console.queues.purge import is_purgeable
-from mtaq.console.schemas import Headline
+from mtaq.console.schemas.common import Headline
 
 router = APIRouter()
 

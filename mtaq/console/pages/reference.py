@@ -10,7 +10,7 @@ from fastapi.responses import HTMLResponse
 
 from mtaq.console.auth.permissions import get_required_scope
 from mtaq.console.pages.view import render_page
-from mtaq.console.schemas import Headline
+from mtaq.console.schemas.common import Headline
 
 router = APIRouter()
 

@@ -27,7 +27,8 @@ from mtaq.console.pages.undo import change_rules_with_undo, redirect_with_flash
 from mtaq.console.pages.view import link, render_page
 from mtaq.console.rules.editing import build_rule, format_rule_row
 from mtaq.console.rules.nouns import get_rule_noun
-from mtaq.console.schemas import Chip, RuleList, RuleRow
+from mtaq.console.schemas.common import Chip
+from mtaq.console.schemas.rules import RuleList, RuleRow
 from mtaq.model.masking import MASK
 from mtaq.model.times import utc_now
 from mtaq.rules.rule import RuleType, get_rule_arguments, secret_fields

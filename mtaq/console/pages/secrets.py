@@ -13,7 +13,7 @@ from mtaq.console.pages.forms import parse_arguments
 from mtaq.console.pages.undo import redirect_with_flash
 from mtaq.console.pages.view import link, render_page
 from mtaq.console.problems import FieldError
-from mtaq.console.schemas import Headline
+from mtaq.console.schemas.common import Headline
 from mtaq.model.times import utc_now
 from mtaq.rules.rule import get_rule_arguments
 from mtaq.rules.types import RULE_TYPES

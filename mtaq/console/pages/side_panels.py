@@ -11,7 +11,7 @@ from mtaq.console.pages.forms import parse_rule_form
 from mtaq.console.pages.undo import change_rules_with_undo
 from mtaq.console.pages.view import link
 from mtaq.console.rules.editing import build_rule
-from mtaq.console.schemas import Headline
+from mtaq.console.schemas.common import Headline
 from mtaq.rules.types import RULE_TYPES
 
 router = APIRouter()

@@ -17,7 +17,8 @@ from mtaq.console.pages.undo import Undo, redirect_with_flash
 from mtaq.console.pages.view import link, redirect_to, render_page
 from mtaq.console.problems import FieldError
 from mtaq.console.rules.imports import MAX_UPLOAD_BYTES, SuppressionImport
-from mtaq.console.schemas import Headline, ImportEffect
+from mtaq.console.schemas.common import Headline
+from mtaq.console.schemas.suppressions import ImportEffect
 from mtaq.model.times import utc_now
 from mtaq.rules.rule import build_from_arguments, declared_arguments
 from mtaq.rules.suppressions import Suppression

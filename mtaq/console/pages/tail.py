@@ -14,7 +14,7 @@ from mtaq.console.live import read_recent_events
 from mtaq.console.pages.mail import build_token_links, render_query_error
 from mtaq.console.pages.view import link, redirect_to, render_page
 from mtaq.console.proxy import public_path
-from mtaq.console.schemas import Headline
+from mtaq.console.schemas.common import Headline
 from mtaq.model.times import utc_now
 from mtaq.storage import catalogue
 from mtaq.telemetry.query import QueryError, parse_query

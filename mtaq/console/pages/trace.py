@@ -16,7 +16,7 @@ from mtaq.console.pages.undo import redirect_with_flash
 from mtaq.console.pages.view import link, render_page
 from mtaq.console.problems import FieldError
 from mtaq.console.proxy import public_path
-from mtaq.console.schemas import TimeSpan
+from mtaq.console.schemas.mail import TimeSpan
 from mtaq.model.errors import BrokerError
 
 router = APIRouter()

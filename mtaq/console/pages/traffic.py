@@ -14,7 +14,7 @@ from mtaq.console.pages.forms import parse_rule_form
 from mtaq.console.pages.undo import change_rules_with_undo, redirect_with_flash
 from mtaq.console.pages.view import link, render_page
 from mtaq.console.rules.editing import build_rule
-from mtaq.console.schemas import Effect, RuleRow
+from mtaq.console.schemas.rules import Effect, RuleRow
 from mtaq.console.stats.rates import Span
 from mtaq.console.stats.site_order import SiteOrder
 from mtaq.rules.types import RULE_TYPES

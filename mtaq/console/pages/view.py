@@ -23,7 +23,7 @@ from mtaq.console.auth.permissions import allows_domain_users
 from mtaq.console.pages.charts import build_sparkline
 from mtaq.console.pages.undo import get_flash
 from mtaq.console.proxy import public_path
-from mtaq.console.schemas import Frame
+from mtaq.console.schemas.traffic import Frame
 
 STATIC_DIRECTORY = Path(__file__).parents[1] / "static"
 

@@ -9,7 +9,8 @@ from mtaq.admin.flush import flush_deferred
 from mtaq.broker.requeue import RequeueFilter
 from mtaq.console.formatting import spell_count
 from mtaq.console.problems import FieldError
-from mtaq.console.schemas import Chip, Effect
+from mtaq.console.schemas.common import Chip
+from mtaq.console.schemas.rules import Effect
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.amqp_headers import DEAD_REASON_HEADER
 from mtaq.model.errors import BrokerUnavailable

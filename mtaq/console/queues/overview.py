@@ -10,7 +10,8 @@ from mtaq.admin.diagnostics.health.scripts import MAX_INBOX_AGE_S
 from mtaq.console.formatting import pluralize, spell_count
 from mtaq.console.mail.digest import HOLD_CAUSES
 from mtaq.console.queues.monitor import total_depth
-from mtaq.console.schemas import DeadLetterGroup, DueBucket, Headline, QueueList, QueueSummary, Tone
+from mtaq.console.schemas.common import Headline, Tone
+from mtaq.console.schemas.traffic import DeadLetterGroup, DueBucket, QueueList, QueueSummary
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.flow import (
     compute_inbox_in_rate,

@@ -16,7 +16,8 @@ from mtaq.admin.peek import preview_message, read_stored_bodies, redact_properti
 from mtaq.broker.requeue import QueuedMail
 from mtaq.console.formatting import pluralize, spell_count
 from mtaq.console.queues.actions import require_broker
-from mtaq.console.schemas import Headline, QueuedMessage, QueueMessages
+from mtaq.console.schemas.common import Headline
+from mtaq.console.schemas.traffic import QueuedMessage, QueueMessages
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.queue_message import QueueDepth, ScannedMessage
 

@@ -11,7 +11,8 @@ from mtaq.console.auth.viewer import get_current_author, viewer
 from mtaq.console.formatting import spell_count
 from mtaq.console.problems import FieldError
 from mtaq.console.queues.actions import require_broker
-from mtaq.console.schemas import Chip, PurgeEffect
+from mtaq.console.schemas.common import Chip
+from mtaq.console.schemas.rules import PurgeEffect
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.queue_message import ScannedMessage
 from mtaq.model.times import utc_now

@@ -9,7 +9,8 @@ from typing import TypeVar
 from mtaq.console.auth.viewer import get_current_author
 from mtaq.console.formatting import pluralize
 from mtaq.console.rules.nouns import get_rule_noun
-from mtaq.console.schemas import ChangeList, ChangeRow, Chip, Effect, Headline
+from mtaq.console.schemas.common import Chip, Headline
+from mtaq.console.schemas.rules import ChangeList, ChangeRow, Effect
 from mtaq.rules.audit_log import AuditRecord
 from mtaq.rules.database import Database, StateUnavailable, run_with_database
 

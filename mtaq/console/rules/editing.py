@@ -9,7 +9,8 @@ from typing import Any, NamedTuple, TypeVar
 from mtaq.console.auth.viewer import get_current_author
 from mtaq.console.formatting import spell_count
 from mtaq.console.rules.nouns import get_rule_noun
-from mtaq.console.schemas import Headline, RuleField, RuleList, RuleRow
+from mtaq.console.schemas.common import Headline
+from mtaq.console.schemas.rules import RuleField, RuleList, RuleRow
 from mtaq.model.masking import mask_properties
 from mtaq.model.times import utc_now
 from mtaq.rules.database import Database, Versions, run_with_database

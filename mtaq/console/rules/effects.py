@@ -7,7 +7,7 @@ from typing import Any
 from mtaq.admin.diagnostics.health.backlog import describe_pause
 from mtaq.broker.requeue import matches_site
 from mtaq.console.formatting import pluralize
-from mtaq.console.schemas import Chip
+from mtaq.console.schemas.common import Chip
 from mtaq.console.snapshot import ConsoleState
 from mtaq.rules.rule import Rule, RuleType
 from mtaq.rules.scopes import Scope

@@ -18,7 +18,8 @@ from typing import IO, Any
 from mtaq.console.formatting import spell_count
 from mtaq.console.problems import FieldError
 from mtaq.console.rules.suppressions import SuppressionService
-from mtaq.console.schemas import Chip, ImportEffect, InvalidLine
+from mtaq.console.schemas.common import Chip
+from mtaq.console.schemas.suppressions import ImportEffect, InvalidLine
 from mtaq.model.times import utc_now
 from mtaq.protocols.tables.columns import TableError
 from mtaq.rules.suppression_file import COLUMN_NAMES, SuppressionFile, export_row

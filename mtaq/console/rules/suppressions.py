@@ -12,7 +12,8 @@ from mtaq.admin.csv_export import export_suppressions
 from mtaq.console.auth.viewer import get_current_author
 from mtaq.console.formatting import spell_count
 from mtaq.console.problems import FieldError
-from mtaq.console.schemas import Headline, SuppressionList, SuppressionRow
+from mtaq.console.schemas.common import Headline
+from mtaq.console.schemas.suppressions import SuppressionList, SuppressionRow
 from mtaq.model.times import utc_now
 from mtaq.rules.blocking import run_in_thread
 from mtaq.rules.database import open_database

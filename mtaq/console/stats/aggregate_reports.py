@@ -7,7 +7,8 @@ from datetime import datetime
 
 from mtaq.console.formatting import format_percent, spell_count
 from mtaq.console.mail.index import MailIndex
-from mtaq.console.schemas import Headline, ReportTable
+from mtaq.console.schemas.common import Headline
+from mtaq.console.schemas.rules import ReportTable
 
 #: Rows per report; those with the most failures come first.
 MAX_REPORT_ROWS = 500

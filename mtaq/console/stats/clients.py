@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from mtaq.console.formatting import spell_count
-from mtaq.console.schemas import Headline
 from mtaq.console.schemas.clients import ClientList, OpenSession, RejectedClient
+from mtaq.console.schemas.common import Headline
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now
 from mtaq.rules.types.block import Block, BlockList

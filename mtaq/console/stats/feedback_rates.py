@@ -7,7 +7,8 @@ from datetime import datetime
 
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import DELIVERED, FAILED
-from mtaq.console.schemas import Headline, ReportTable
+from mtaq.console.schemas.common import Headline
+from mtaq.console.schemas.rules import ReportTable
 
 PERIOD_S = 7 * 86_400
 MAX_TAGS = 500

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mtaq.config import Settings
-from mtaq.console.schemas import LimitUse
+from mtaq.console.schemas.traffic import LimitUse
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.limiter import limit_wait_s, recent_usage
 from mtaq.limits.slots import SLOTS_FILE, open_slots

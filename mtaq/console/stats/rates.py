@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Literal
 
-from mtaq.console.schemas import Rates
+from mtaq.console.schemas.common import Rates
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.rings import TimeSeriesCounters
 

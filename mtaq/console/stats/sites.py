@@ -8,18 +8,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from mtaq.console.formatting import format_duration, format_percent, pluralize, spell_count
 from mtaq.console.mail.digest import HOLD_CAUSES, SiteBacklog
 from mtaq.console.problems import parse_cursor
-from mtaq.console.schemas import (
-    Chip,
-    Headline,
-    LimitUse,
-    ReplyGroup,
-    RuleRow,
-    SiteDetails,
-    SiteList,
-    SiteRow,
-    SiteSource,
-    Tone,
-)
+from mtaq.console.schemas.common import Chip, Headline, Tone
+from mtaq.console.schemas.rules import RuleRow
+from mtaq.console.schemas.traffic import LimitUse, ReplyGroup, SiteDetails, SiteList, SiteRow, SiteSource
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.rates import HOUR_S, Span, build_rates
 from mtaq.console.stats.replies import normalize_reply

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from mtaq.admin.diagnostics.health.backlog import describe_pause
 from mtaq.broker.requeue import matches_site
-from mtaq.console.schemas import Mark
+from mtaq.console.schemas.common import Mark
 from mtaq.console.stats.site_names import display_name
 from mtaq.rules.rule import Rule
 from mtaq.rules.scopes import Scope

@@ -17,7 +17,7 @@ from mtaq.console.mail.digest import build_digest
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.search import PAGE_SIZE, find_messages
 from mtaq.console.problems import FieldError
-from mtaq.console.schemas import MessageList
+from mtaq.console.schemas.mail import MessageList
 from mtaq.storage.history.lookup import find_traces
 from mtaq.telemetry.events import format_json_line
 from mtaq.telemetry.message_trace import build_traces

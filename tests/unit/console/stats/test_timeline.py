@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 from mtaq.console.pages import charts
-from mtaq.console.schemas import Mark, Rates
+from mtaq.console.schemas.common import Mark, Rates
 from mtaq.console.stats.timeline import Timeline
 from mtaq.console.stats.traffic import TrafficStats
 from mtaq.rules.scopes import Scope
