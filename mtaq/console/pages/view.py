@@ -18,6 +18,7 @@ from fastapi.responses import HTMLResponse, RedirectResponse
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
+from mtaq.config.console import ROLES, Role
 from mtaq.console import formatting
 from mtaq.console.auth.permissions import allows_domain_users
 from mtaq.console.pages.charts import build_sparkline
@@ -204,9 +205,9 @@ def render_page(
     def url(route: str, /, **parts: str) -> str:
         return link(request, route, None, **parts)
 
-    def may(role: str) -> Markup:
+    def may(role: Role) -> Markup:
         """Return HTML attributes that disable a button if the user lacks *role*."""
-        is_allowed = _ROLES.index(frame.role) >= _ROLES.index(role)
+        is_allowed = ROLES.index(frame.role) >= ROLES.index(role)
         return Markup("") if is_allowed else Markup(' disabled title="Requires the {} role"').format(role)
 
     common_context = {
@@ -222,6 +223,3 @@ def render_page(
         "searched": "",
     }
     return HTMLResponse(TEMPLATES.get_template(template).render(common_context | values), status_code=status)
-
-
-_ROLES = ("view", "operate", "admin")
