@@ -95,7 +95,7 @@ def find_problem(parser, command, capsys):
 @pytest.mark.slow
 def test_suggested_commands_are_accepted(parser, capsys):
     suggestions = collect_suggestions()
-    assert ("diagnostics/resolver.py", "config show dns-nameserver") in suggestions
+    assert ("admin/diagnostics/resolver.py", "config show dns-nameserver") in suggestions
     assert ("console/templates/tail.html", f"tail {HOLE}") in suggestions
     problems = [
         f"{file}: `mtaq {command}`: {problem}"
