@@ -20,7 +20,7 @@ from tests.support.sources import SOURCES, parse_file
 #: Stands for a value that is inserted at run time.
 HOLE = "VALUE"
 #: Reference text, which may name a command without its arguments.
-REFERENCE_PATHS = re.compile(r"config/|telemetry/event_types|console/api/openapi")
+REFERENCE_PATHS = re.compile(r"config/|model/amqp_headers|telemetry/event_types|console/api/openapi")
 #: Strings that only look like suggestions: a certificate's name, and two arguments inserted as one.
 NOT_SUGGESTIONS = ("sink authority", f"queue move {HOLE}")
 QUOTED = re.compile(r"(?:`|<code>)(?:sudo )?mtaq ([^`<\n]+)(?:`|</code>)")
