@@ -10,7 +10,7 @@ from pathlib import Path
 SCHEMA_DIRECTORY = Path(__file__).with_name("schema")
 
 #: Matches a statement without its leading comments. Semicolons in comments and between ``$$`` do not end it.
-_STATEMENT = re.compile(r"(?:\s|--[^\n]*)*+((?:\$\$.*?\$\$|--[^\n]*|[^;])*+);?", re.DOTALL)
+_STATEMENT = re.compile(r"(?>(?:\s|--[^\n]*)*)((?>(?:\$\$.*?\$\$|--[^\n]*|[^;])*));?", re.DOTALL)
 
 
 class Location(Enum):
