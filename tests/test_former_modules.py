@@ -41,7 +41,7 @@ def test_former_module_shares_the_classes_of_the_current_one():
     assert importlib.import_module("mtaq.mime.describe").Attachment is current.Attachment
 
 
-@pytest.mark.parametrize("name", ["mtaq.mime.missing", "mtaq.localdb"])
+@pytest.mark.parametrize("name", ["mtaq.mime.missing", "mtaq.missing"])
 def test_other_missing_modules_raise_the_usual_error(name):
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module(name)
