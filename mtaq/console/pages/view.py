@@ -38,6 +38,7 @@ TEMPLATES = Environment(
 TEMPLATES.filters |= {
     "number": formatting.format_number,
     "percent": formatting.format_percent,
+    "day": formatting.format_day,
     "duration": formatting.format_duration,
     "size": formatting.format_size,
     "plain": formatting.sanitize_text,
