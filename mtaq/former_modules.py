@@ -25,7 +25,9 @@ class FormerModuleFinder:
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         """Return a spec if *name* is a former module."""
-        return ModuleSpec(name, self, is_package=True) if name in FORMER_MODULES else None  # type: ignore[arg-type]
+        if name not in FORMER_MODULES:
+            return None
+        return ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]  # importlib.abc is slow to import
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Have Python create an empty module."""

@@ -47,7 +47,7 @@ def decide_outcome(
             result = replace(result, retry_after_s=retry_s)
         elif count_copies(sent, sent.content) != 1:
             # The recipients of one submission get the same jitter, so that their retries can be combined too.
-            rng = random.Random(f"{sent.message_id.rpartition('.')[0]} {sent.attempts}")  # noqa: S311
+            rng = random.Random(f"{sent.message_id.rpartition('.')[0]} {sent.attempts}")  # noqa: S311 - jitter
     outcome = build_outcome(result, sent, schedule, duration_ms=attempt.duration_ms, now=now, options=options, rng=rng)
     if isinstance(outcome, Delivered):
         outcome.result["recipient"] = claimed.message.recipient  # before any rewrite rule

@@ -24,13 +24,17 @@ class LimitedGroup(Protocol):
     connections: int
 
     @property
-    def yielding(self) -> Sized: ...  # noqa: D102
+    def yielding(self) -> Sized:
+        """The connections that are already closing."""
 
-    def configured_connections(self, options: DeliverOptions) -> float: ...  # noqa: D102
+    def configured_connections(self, options: DeliverOptions) -> float:
+        """Return the limit across all processes, without any backoff."""
 
-    def max_connections(self, options: DeliverOptions) -> float: ...  # noqa: D102
+    def max_connections(self, options: DeliverOptions) -> float:
+        """Return the current limit across all processes."""
 
-    def has_backlog(self, now: float) -> bool: ...  # noqa: D102
+    def has_backlog(self, now: float) -> bool:
+        """Return whether any job is waiting for a connection."""
 
 
 class ConnectionLimiter:
