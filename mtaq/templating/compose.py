@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import binascii
-import mimetypes
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from datetime import datetime
@@ -21,6 +20,7 @@ from typing import Any, NamedTuple
 from mtaq.model.errors import BadMessage
 from mtaq.protocols.mime.edit import make_field
 from mtaq.protocols.mime.entity import MAX_PARTS, parse_parameters
+from mtaq.protocols.mime.media_types import guess_media_type
 from mtaq.protocols.mime.received import format_header_date
 from mtaq.protocols.mime.words import decode_words
 from mtaq.templating.mailboxes import decode_address_header, format_mailbox, parse_mailboxes, to_single_line
@@ -239,7 +239,7 @@ def _parse_attachment(value: Any, renderer: TextRenderer, fetch: Fetch | None, l
     )
     # Mail clients decode encoded-words in file names, even after RFC 2231 decoding.
     name = renderer.render_header(decode_words(name), location).replace("=?", "=_")
-    media_type = declared_type.partition(";")[0].strip() or mimetypes.guess_type(name)[0] or "application/octet-stream"
+    media_type = declared_type.partition(";")[0].strip() or guess_media_type(name)
     parameters = {
         key: to_single_line(text) for key, text in parse_parameters(declared_type).items() if _is_parameter_name(key)
     }
