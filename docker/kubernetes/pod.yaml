@@ -40,6 +40,7 @@ spec:
             - {name: secrets, mountPath: /run/secrets/mtaq, readOnly: true}
             - {name: data, mountPath: /var/lib/mtaq}
             - {name: run, mountPath: /run/mtaq}
+            - {name: tmp, mountPath: /tmp}
       volumes:
         - name: config
           configMap:
@@ -54,3 +55,7 @@ spec:
         - name: run
           emptyDir:
             medium: Memory
+        # For your scripts and hooks; mtaq runs without it.
+        - name: tmp
+          emptyDir:
+            sizeLimit: 1Gi

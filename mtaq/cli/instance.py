@@ -143,7 +143,8 @@ def _check_readiness_endpoint(settings: Settings) -> int:
     if address is None:
         print("mtaq: health requires metrics-port, which is not set", file=sys.stderr)
         return exits.CONFIG
-    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(address.host, address.host)  # noqa: S104 - compared, not bound
+    loopback_ips = {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - compared, not bound
+    host = loopback_ips.get(address.host, address.host)
     url = f"http://{f'[{host}]' if ':' in host else host}:{address.port}/ready"
     try:
         with urllib.request.urlopen(url, timeout=5) as response:

@@ -133,8 +133,15 @@ def listen_address(text: str) -> HostPort:
     return HostPort(_parse_ip(host_text), parse_port(port_text))
 
 
+def parse_metrics_address(text: str) -> HostPort:
+    """Like ``listen_address``, but the IP address may be ``*``, for all IPv4 and IPv6 addresses."""
+    return HostPort("*", parse_port(text[2:])) if text.startswith("*:") else listen_address(text)
+
+
 def parse_console_ip(text: str) -> str:
-    """Parse the console's listen address; ``0.0.0.0`` and ``::`` mean all interfaces."""
+    """Parse the console's listen address; ``0.0.0.0`` and ``::`` mean all of one IP version, and ``*`` all of both."""
+    if text == "*":
+        return text
     try:
         return str(parse_unmapped_ip(_strip_brackets(text)))
     except ValueError:

@@ -89,7 +89,8 @@ class ConsoleOptions:
         doc="HTTPS port of the web console. When set, `www-port` redirects to it.")
     www_ip: str = option(
         parse_console_ip, "127.0.0.1",
-        doc="IP address the web console listens on. Without `www-auth` it always listens on loopback only.")
+        doc="IP address the web console listens on, or `*` for all IPv4 and IPv6 addresses. Without `www-auth` it "
+            "always listens on loopback only.")
     www_url: str | None = option(
         optional(parse_public_url), "", example="https://admin.example.com/mtaq/",
         doc="Public URL of the web console behind a reverse proxy. If it has a path, all pages, cookies and API routes "
@@ -143,4 +144,5 @@ class ConsoleOptions:
     @property
     def listen_ip(self) -> str:
         """The effective listen address: always loopback if authentication is disabled."""
-        return self.www_ip if self.requires_auth or ip_address(self.www_ip).is_loopback else "127.0.0.1"
+        is_loopback = self.www_ip != "*" and ip_address(self.www_ip).is_loopback
+        return self.www_ip if self.requires_auth or is_loopback else "127.0.0.1"

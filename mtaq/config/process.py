@@ -9,7 +9,7 @@ import re
 from dataclasses import dataclass
 from typing import Literal
 
-from mtaq.config.addresses import HostPort, listen_address
+from mtaq.config.addresses import HostPort, parse_metrics_address
 from mtaq.config.cgroup import read_cpu_limit, read_memory_limit
 from mtaq.config.option import option
 from mtaq.config.values import (
@@ -91,9 +91,9 @@ class ProcessOptions:
             "defaults to half the CPUs for each. Capped at the number of CPUs. In a container, the default is at "
             "most the CPU limit, rounded up, and one worker per 256 MB of the memory limit.")
     metrics_port: HostPort | None = option(
-        optional(listen_address), "", unit="`[host:]port`", example="9100",
+        optional(parse_metrics_address), "", unit="`[host:]port`", example="9100",
         doc="HTTP port for `/metrics`, `/live` and `/ready`, also used by `mtaq health`. Listens on loopback "
-            "unless a host is given.")
+            "unless a host is given; `*:9100` listens on all IPv4 and IPv6 addresses.")
 
 
 @dataclass(frozen=True, kw_only=True)

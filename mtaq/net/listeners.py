@@ -87,7 +87,7 @@ def listen(ips: Sequence[str], ports: Sequence[int], *, implicit_tls: bool = Fal
 
 
 def bind(ips: Sequence[str], ports: Sequence[int], *, implicit_tls: bool = False) -> list[Listener]:
-    """Bind a socket for each combination of port and IP address. If *ips* is empty, use all interfaces.
+    """Bind a socket for each combination of port and IP address. No *ips*, or ``*``, means all interfaces.
 
     IPv4 and IPv6 get separate sockets, so IPv4 clients never appear with mapped addresses. The IPv6 wildcard is skipped
     on hosts without IPv6.
@@ -96,13 +96,14 @@ def bind(ips: Sequence[str], ports: Sequence[int], *, implicit_tls: bool = False
         OSError: A port is in use, or permission is denied.
     """
     listeners: list[Listener] = []
+    is_wildcard = not ips or "*" in ips
     try:
         for port in ports:
-            for ip in ips or ALL_ADDRESSES:
+            for ip in ALL_ADDRESSES if is_wildcard else ips:
                 try:
                     listeners.append(Listener._from_socket(_bind_socket(ip, port), implicit_tls))
                 except OSError as error:
-                    if ips or ip != "::" or error.errno not in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):
+                    if not is_wildcard or ip != "::" or error.errno not in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):
                         raise
     except OSError:
         for listener in listeners:

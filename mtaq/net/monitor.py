@@ -27,6 +27,8 @@ class MonitorResponse(NamedTuple):
 class MonitorServer:
     """An HTTP server that serves the given monitoring pages until it is closed.
 
+    The host ``*`` means all IPv4 and IPv6 addresses.
+
     Raises:
         OSError: The port cannot be bound. The message names the address.
     """
@@ -34,6 +36,8 @@ class MonitorServer:
     def __init__(self, host: str, port: int, pages: Mapping[str, Callable[[], MonitorResponse]]) -> None:
         handler_class = type("Handler", (_Handler,), {"pages": pages})
         server_class = _IPv6Server if ":" in host else _Server
+        if host == "*":
+            server_class, host = (_DualStackServer, "::") if socket.has_dualstack_ipv6() else (_Server, "")
         try:
             self._server = server_class((host, port), handler_class)
         except OSError as error:
@@ -69,6 +73,13 @@ class _Server(ThreadingHTTPServer):
 
 class _IPv6Server(_Server):
     address_family = socket.AF_INET6
+
+
+class _DualStackServer(_IPv6Server):
+    def server_bind(self) -> None:
+        """Accept IPv4 connections too, whatever the system's default."""
+        self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        super().server_bind()
 
 
 class _Handler(BaseHTTPRequestHandler):

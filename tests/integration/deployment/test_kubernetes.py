@@ -96,7 +96,15 @@ def test_kubernetes_container_ports_match_mtaq_configuration():
         "smtp": settings.listen.smtp_port[0], "metrics": settings.process.metrics_port.port,
         "http": settings.console.www_port,
     }  # fmt: skip
-    assert (settings.process.metrics_port.host, settings.console.listen_ip) == ("0.0.0.0", "0.0.0.0")
+    assert (settings.process.metrics_port.host, settings.console.listen_ip) == ("*", "*")
+
+
+def test_kubernetes_containers_have_a_writable_temporary_directory():
+    volumes = {row["name"]: row for row in COMMON_POD["volumes"]}
+    for container in CONTAINERS.values():
+        [mount] = [row for row in container["volumeMounts"] if row["mountPath"] == "/tmp"]
+        assert "emptyDir" in volumes[mount["name"]]
+        assert not mount.get("readOnly")
 
 
 def test_kubernetes_consumer_script_matches_docker_compose_version():

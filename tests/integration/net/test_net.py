@@ -635,6 +635,17 @@ def test_metrics_server_listens_on_ipv6() -> None:
     monitor.close()
 
 
+@pytest.mark.parametrize("ip", ["127.0.0.1", "::1"])
+def test_asterisk_listens_on_both_ip_versions(ip: str) -> None:
+    monitor = MonitorServer("*", 0, {"/live": lambda: MonitorResponse(200, "text/plain", b"alive")})
+    assert http_get(ip, monitor.port, "/live").endswith(b"alive")
+    monitor.close()
+    listeners = listen(["*"], [monitor.port])
+    socket.create_connection((ip, monitor.port), MAX_WAIT_S).close()
+    for listener in listeners:
+        listener.sock.close()
+
+
 def test_metrics_server_error_names_port_in_use() -> None:
     with socket.socket() as occupied:
         occupied.bind(("127.0.0.1", 0))

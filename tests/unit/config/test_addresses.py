@@ -34,6 +34,9 @@ from mtaq.config.addresses import HostPort
         (addresses.listen_address, "9100", HostPort("127.0.0.1", 9100)),
         (addresses.listen_address, "0.0.0.0:9100", HostPort("0.0.0.0", 9100)),
         (addresses.listen_address, "[::]:9100", HostPort("::", 9100)),
+        (addresses.parse_metrics_address, "*:9100", HostPort("*", 9100)),
+        (addresses.parse_metrics_address, "9100", HostPort("127.0.0.1", 9100)),
+        (addresses.parse_console_ip, "*", "*"),
         (addresses.parse_broker_addresses, "embedded:///var/lib/mtaq/queue", ("embedded:///var/lib/mtaq/queue",)),
         (
             addresses.parse_broker_addresses,
