@@ -147,6 +147,17 @@ class Broker(Protocol):
             UnconfirmedPublish: A queue does not exist.
         """
 
+    async def trim(self, queue: str, keep: int, is_expendable: Callable[[ScannedMessage], bool]) -> ScanCounts:
+        """Delete the expendable messages that have at least *keep* ready messages behind them.
+
+        A queue that has a consumer is left alone. Concurrent trims are safe, and memory use does not grow with the
+        queue. Other messages keep their position, except that RabbitMQ moves them to the back, in order, if there are
+        thousands of them or they approach the delivery limit.
+
+        Raises:
+            BrokerUnavailable: The connection was lost, or a message could not be moved.
+        """
+
     async def depths(self, queues: Sequence[str]) -> Mapping[str, QueueDepth | None]:
         """Return the depth of each queue, or ``None`` for missing queues.
 

@@ -91,6 +91,27 @@ def get_script_queue_names(settings: Settings) -> set[str]:
     return {name for name in names if name and name != queues.rabbitmq_outbox}
 
 
+def get_result_queue_names(settings: Settings) -> list[str]:
+    """Return the distinct queues for results and feedback."""
+    queues = settings.queues
+    names = (
+        queues.rabbitmq_results, queues.rabbitmq_success, queues.rabbitmq_failure, queues.rabbitmq_retry,
+        queues.rabbitmq_feedback,
+    )  # fmt: skip
+    return [name for name in dict.fromkeys(names) if name]
+
+
+def get_limited_queues(settings: Settings) -> list[str]:
+    """Return the queues that ``results-limit`` applies to, if it is set.
+
+    A result queue is exempt if it also receives mail for a script, which would take a trim's redeliveries for crashes.
+    """
+    if settings.queues.results_limit is None:
+        return []
+    names = dict.fromkeys([*get_result_queue_names(settings), settings.queues.rabbitmq_dead])
+    return [name for name in names if name not in get_script_queue_names(settings)]
+
+
 async def inspect_script_queues(settings: Settings, broker: Broker) -> dict[str, QueueDepth | None]:
     """Return the depths of the queues that scripts consume, with their unacknowledged messages."""
     names = sorted(get_script_queue_names(settings))

@@ -79,6 +79,11 @@ class QueueOptions:
         optional(queue_name), "", default_doc="the result queues", example="feedback",
         doc="Queue for the results of verified late bounces, complaints and unsubscribes. If it is set, feedback "
             "stays out of the other result queues and of `rabbitmq-local`.")
+    results_limit: int | None = option(
+        optional(integer(1, 1_000_000_000)), "", default_doc="no limit", example="100000", reload=True,
+        doc="Keep only this many entries, the newest, in each result or feedback queue that has no consumer. Older "
+            "results are deleted, as are older undeliverable bounces in `rabbitmq-dead`, but never other mail. A "
+            "new or lower limit applies to a queue only after the queue has been within it once.")
     rabbitmq_dsn: str | None = option(
         optional(queue_name), "", default_doc="the outbox, in the cases described", example="outbox",
         rfc="RFC 3464, RFC 5321 §6.1",

@@ -29,6 +29,7 @@ from mtaq.deliver.outcome_feedback import apply_feedback
 from mtaq.deliver.preparation import MessagePreparer
 from mtaq.deliver.report import DeliveryLogger
 from mtaq.deliver.results import ResultPublisher
+from mtaq.deliver.results_limit import ResultsLimiter
 from mtaq.deliver.routing.accounts import SmarthostAccounts
 from mtaq.deliver.routing.hosts import ClusterHosts
 from mtaq.deliver.routing.lookups import SlowLookupLimiter
@@ -306,6 +307,8 @@ class DeliveryWorker:
         stack = self._exit_stack
         await tls.start()
         stack.push_async_callback(tls.stop)
+        if self._is_first_worker:
+            await self._start_results_limiter()
         pipeline.service.start()
         stack.push_async_callback(pipeline.service.stop, GRACE_S)
         stack.push_async_callback(self._stores.peers.announce_shutdown)
@@ -320,6 +323,12 @@ class DeliveryWorker:
         if self._store is not None and settings.storage.storage_policy != "none" and self._is_first_worker:
             tasks.start(sweep_store(self._store, self._broker, settings, self._events))
         tasks.keep_running(self._watch_broker)
+
+    async def _start_results_limiter(self) -> None:
+        limiter = ResultsLimiter(lambda: self._settings, self._broker, self._events)
+        await limiter.check()  # before new results can take a queue over a new limit
+        tasks = await self._exit_stack.enter_async_context(BackgroundTasks(self._events))
+        tasks.keep_running(limiter.run)
 
     async def _join_cluster(self) -> ClusterHosts | None:
         """Return the cluster's hosts, or ``None`` if the relay is limited to this one."""

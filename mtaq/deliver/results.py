@@ -36,6 +36,7 @@ from mtaq.deliver.follow_ups import (
     encode_short_result,
 )
 from mtaq.deliver.names import DeliveryNames
+from mtaq.model.amqp_headers import UNDELIVERABLE_BOUNCE_PREFIX
 from mtaq.model.copies import CopyIdentity, identify_body
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TooLarge, UnconfirmedPublish
 from mtaq.model.message import OutboxMessage
@@ -101,7 +102,7 @@ class ResultPublisher:
             unpublished.append(await self._publish_dsn(claimed_message, outcome, outcome.dsn))
         if isinstance(outcome, Failed) and is_undeliverable_bounce(claimed_message.message, outcome):
             dead_bounce = build_dead_bounce(claimed_message)
-            reason = f"undeliverable bounce: {outcome.result['description']}"
+            reason = f"{UNDELIVERABLE_BOUNCE_PREFIX} {outcome.result['description']}"
             unpublished.append(await self._dead_letter_follow_up(claimed_message, dead_bounce, reason))
         if queues := self._result_queues(claimed_message.message, outcome):
             queue_message = build_result(claimed_message, outcome)

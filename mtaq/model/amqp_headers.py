@@ -21,6 +21,9 @@ HeaderDict = dict[str, str | int | bool]
 HEADERS: Final[dict[str, Header]] = {}
 TRANSITIONS: Final[list[Transition]] = []
 
+#: How the ``reason`` of a dead-lettered DSN begins.
+UNDELIVERABLE_BOUNCE_PREFIX: Final = "undeliverable bounce:"
+
 _HELD: Final = "9999-01-01 00:00:00"
 _BOUNCE_SUFFIX: Final = " bounce"
 _RETURNED_RESULT_PREFIX: Final = "this is the result of"

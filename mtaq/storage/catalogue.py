@@ -41,7 +41,8 @@ RULES_MIGRATIONS = (
     SchemaFile(
         "rules_2.sql",
         StoredTable(
-            "mtaq_control", "All other rules, DKIM keys, API tokens and OAuth2 refresh tokens",
+            "mtaq_control",
+            "All other rules, DKIM keys, API tokens, OAuth2 refresh tokens, and each queue's `results-limit`",
             "Until you remove them or they expire, and at most 10,000 manual and 10,000 automatic rules of a type; "
             "refresh tokens for 400 days after their last use",
             loss="Rules, keys and tokens", personal_data="Addresses and usernames in rules"),
@@ -320,7 +321,8 @@ _OUTBOX = StoredQueue(
     loss=_QUEUED_MAIL, personal_data=_MESSAGES)
 _INBOX = replace(_OUTBOX, name="{rabbitmq-inbox}", content="Received mail", bound=_UNTIL_CONSUMED, format="Inbox JSON")
 _RESULTS = StoredQueue(
-    "{rabbitmq-results}", "Final results", _UNTIL_CONSUMED, format="Result JSON", is_embedded=True,
+    "{rabbitmq-results}", "Final results", "`results-limit`, or until you consume or purge them",
+    format="Result JSON", is_embedded=True,
     loss="Unread results", personal_data="Addresses, server replies and custom properties; may include the content")
 _ROUTES_ONLY = "Stores nothing"
 

@@ -515,6 +515,12 @@ QUEUE_FEW_MEMBERS = Event(
     "A queue has too few replicas to survive a node failure; add more with `rabbitmq-queues grow`.",
     "queue reason",
 )
+QUEUE_TRIMMED = Event(
+    "queue.trimmed", INFO, "`results-limit` deleted the oldest results or undeliverable bounces.", "queue messages"
+)
+QUEUE_NOT_TRIMMED = Event(
+    "queue.not_trimmed", WARNING, "`results-limit` could not be enforced; this will be retried.", "queue reason"
+)
 SERVICE_STARTED = Event("service.started", INFO, "A process is ready.", "role pid version")
 SERVICE_STOPPING = Event("service.stopping", INFO, "A process is shutting down.", "role pid")
 WORKER_STARTED = Event("worker.started", INFO, "The supervisor started a worker process.", "role pid")

@@ -36,7 +36,7 @@ from mtaq.broker.embedded.operations import (
     Subscription,
 )
 from mtaq.broker.embedded.properties import encode_properties
-from mtaq.broker.embedded.scan import PAGE_SIZE, scan
+from mtaq.broker.embedded.scan import PAGE_SIZE, scan, trim
 from mtaq.broker.embedded.store import FetchedMessages, QueueStore
 from mtaq.broker.port import NO_HEADERS, ScanSelector
 from mtaq.limits.counters import uptime_s
@@ -49,6 +49,7 @@ from mtaq.model.queue_message import (
     QueueMessage,
     QueueSpec,
     ScanCounts,
+    ScannedMessage,
 )
 from mtaq.storage.sqlite.group_commit import GroupCommit, OnState
 
@@ -174,6 +175,10 @@ class EmbeddedBroker:
         return await scan(
             self._committer, queue, select, destination=destination or queue, delayed=delayed, limit=limit
         )
+
+    async def trim(self, queue: str, keep: int, is_expendable: Callable[[ScannedMessage], bool]) -> ScanCounts:
+        """See ``Broker.trim``."""
+        return await trim(self._committer, queue, keep, is_expendable)
 
     async def read_all(self, visit: Callable[[bytes], None]) -> None:
         """Call *visit* with the body of every message in every queue, including delayed and unacknowledged ones.

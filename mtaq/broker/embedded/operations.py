@@ -108,6 +108,13 @@ class ListMessages(NamedTuple):
     limit: int
 
 
+class FindNthNewest(NamedTuple):
+    """Find the ready message at a position, counting from 1 at the newest; the result is its row ID, or 0."""
+
+    queue: str
+    position: int
+
+
 class ReadBodies(NamedTuple):
     """Read the next ``BodyPage`` of messages from all queues, in any state, starting after the given row ID."""
 
@@ -163,6 +170,7 @@ OperationResult = bool | int | list[str] | Sequence[ScannedRow] | BodyPage | Que
 QueueOperation = (
     ListMessages
     | ListQueues
+    | FindNthNewest
     | ReadBodies
     | MoveMessages
     | RemoveMessages

@@ -6,11 +6,13 @@ updates the row in one transaction, so a crash can neither duplicate nor lose it
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, cast
 
 from mtaq.broker.embedded.operations import (
     CountMessages,
+    FindNthNewest,
     ListMessages,
     MessageUpdate,
     MoveMessages,
@@ -22,7 +24,7 @@ from mtaq.broker.embedded.operations import (
 from mtaq.broker.embedded.properties import decode_properties, encode_properties
 from mtaq.broker.port import REMOVE, Removal, ScanSelector
 from mtaq.model.errors import UnconfirmedPublish
-from mtaq.model.queue_message import QueueDepth, ScanCounts
+from mtaq.model.queue_message import QueueDepth, ScanCounts, ScannedMessage
 from mtaq.storage.sqlite.group_commit import GroupCommit
 
 #: Messages per transaction; kept small because other processes wait meanwhile.
@@ -53,6 +55,7 @@ async def scan(
     destination: str,
     delayed: bool,
     limit: int | None,
+    before_id: float = math.inf,
 ) -> ScanCounts:
     """Implement ``Broker.scan``, examining at most as many messages as were queued at the start."""
     depth = await committer.execute(CountMessages(queue), timeout_s=TIMEOUT_S)
@@ -64,6 +67,7 @@ async def scan(
     while total_counts.seen < limit:
         request = ListMessages(queue, delayed, after_id, min(PAGE_SIZE, limit - total_counts.seen))
         rows = cast(Sequence[ScannedRow], await committer.execute(request, timeout_s=TIMEOUT_S))
+        rows = [row for row in rows if row.id < before_id]
         if not rows:
             break
         changes: list[MessageUpdate] = []
@@ -84,6 +88,24 @@ async def scan(
         total_counts += ScanCounts(len(rows), moved_count)
         after_id = rows[-1].id
     return total_counts
+
+
+async def trim(
+    committer: GroupCommit[QueueOperation, OperationResult],
+    queue: str,
+    keep: int,
+    is_expendable: Callable[[ScannedMessage], bool],
+) -> ScanCounts:
+    """Implement ``Broker.trim``. It stops at a row ID rather than a count, which a concurrent trim would outdate."""
+    depth = await committer.execute(CountMessages(queue), timeout_s=TIMEOUT_S)
+    if not isinstance(depth, QueueDepth) or depth.consumers:
+        return ScanCounts()
+    first_kept_id = cast(int, await committer.execute(FindNthNewest(queue, keep), timeout_s=TIMEOUT_S))
+
+    def select(message: ScannedMessage) -> Removal | None:
+        return REMOVE if is_expendable(message) else None
+
+    return await scan(committer, queue, select, destination=queue, delayed=False, limit=None, before_id=first_kept_id)
 
 
 def _apply_selector(row: ScannedRow, queue: str, select: ScanSelector) -> MessageUpdate | Removal | None:

@@ -25,6 +25,7 @@ from mtaq.broker.embedded.clock import QueueClock
 from mtaq.broker.embedded.operations import (
     CountMessages,
     Declare,
+    FindNthNewest,
     ListMessages,
     ListQueues,
     MoveMessages,
@@ -264,6 +265,8 @@ class QueueStore:
                 return sorted(tables.queue_ids(connection))
             case ListMessages() as request:
                 return self._list_messages(connection, request)
+            case FindNthNewest(queue, position):
+                return tables.find_nth_newest(connection, queue, position)
             case ReadBodies(after, limit):
                 return tables.read_bodies(connection, after=after, limit=limit, max_bytes=_MAX_LIST_BYTES)
             case MoveMessages() as move:

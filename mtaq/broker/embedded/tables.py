@@ -45,6 +45,10 @@ _FIND_FIRST_READY = """
     SELECT queued_at, properties FROM messages JOIN contents USING (id) WHERE id = (
         SELECT min(id) FROM messages INDEXED BY ready
         WHERE queue = (SELECT id FROM queues WHERE name = ?) AND owner IS NULL AND due_at IS NULL)"""
+_FIND_NTH_NEWEST = """
+    SELECT id FROM messages INDEXED BY ready
+    WHERE queue = (SELECT id FROM queues WHERE name = ?) AND owner IS NULL AND due_at IS NULL
+    ORDER BY id DESC LIMIT 1 OFFSET ?"""
 _DELAYED_AND_READY_CONDITIONS = "owner IS NULL AND due_at IS NOT NULL", "owner IS NULL AND due_at IS NULL"
 # Scan in rowid order; using the queue index would sort the whole queue for every page.
 _LIST_DELAYED, _LIST_READY_BY_ID = (
@@ -185,6 +189,12 @@ def list_unconsumed(
         unix_time = None if queued_at is None else time.time() - (now - queued_at)
         rows.append(ScannedRow(id_, priority, delay_s, unix_time, *_read_content(connection, id_, size)))
     return rows
+
+
+def find_nth_newest(connection: sqlite3.Connection, name: str, position: int) -> int:
+    """Return the ID of the ready message at *position*, counting from 1 at the newest, or 0 if there is none."""
+    row = connection.execute(_FIND_NTH_NEWEST, (name, position - 1)).fetchone()
+    return 0 if row is None else int(row[0])
 
 
 def read_bodies(connection: sqlite3.Connection, *, after: int, limit: int, max_bytes: int) -> BodyPage:

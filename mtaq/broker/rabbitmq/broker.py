@@ -27,6 +27,7 @@ from mtaq.broker.rabbitmq.publish import Publisher
 from mtaq.broker.rabbitmq.registry import QueueRegistry
 from mtaq.broker.rabbitmq.scan import QueueScanner, ScanRequest
 from mtaq.broker.rabbitmq.topology import Topology
+from mtaq.broker.rabbitmq.trim import QueueTrim
 from mtaq.broker.rabbitmq.unacked import UnackedInspector
 from mtaq.broker.rabbitmq.urgent import UrgentFirstConsumer, UrgentQueues
 from mtaq.model.queue_message import (
@@ -35,6 +36,7 @@ from mtaq.model.queue_message import (
     QueueDepth,
     QueueSpec,
     ScanCounts,
+    ScannedMessage,
     get_parent_outbox,
     urgent_queue,
 )
@@ -60,8 +62,8 @@ class RabbitMQBroker:
         self._topology = Topology(self._publish_link, options, unit_s=ladder_unit_s)
         self._publisher = Publisher(self._publish_link, self._topology, options, unit_s=ladder_unit_s)
         self.publish = self._publisher.publish
-        guard = DeliveryLimitGuard(self._publish_link, self._topology, options.addresses, options)
-        self._scanner = QueueScanner(self._consume_link, self._topology, self._publisher.publish, guard)
+        self._guard = DeliveryLimitGuard(self._publish_link, self._topology, options.addresses, options)
+        self._scanner = QueueScanner(self._consume_link, self._topology, self._publisher.publish, self._guard)
         self._ladder_unit_s = ladder_unit_s
         self._urgent_queues = UrgentQueues(Topology(self._consume_link, options, unit_s=ladder_unit_s))
         api = ManagementApi.locate(options.addresses, options.management_url, verify=options.verify)
@@ -173,6 +175,12 @@ class RabbitMQBroker:
             unit_s=self._ladder_unit_s,
         )
         return await (self._scanner.scan_ladder(request) if delayed else self._scanner.scan_queue(request))
+
+    async def trim(self, queue: str, keep: int, is_expendable: Callable[[ScannedMessage], bool]) -> ScanCounts:
+        """See ``Broker.trim``."""
+        limit_bytes = MAX_INFLATION_RATIO * self._options.max_size_bytes
+        trim = QueueTrim(queue, self._consume_link, self._topology, self._guard, limit_bytes=limit_bytes)
+        return await trim.run(keep, is_expendable)
 
     async def depths(self, queues: Sequence[str]) -> Mapping[str, QueueDepth | None]:
         """Return the depth of each queue, and of the urgent queue of each outbox.

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
 from mtaq.admin.diagnostics.finding import ERROR, WARNING
 from mtaq.admin.diagnostics.health.observation import Observation
 from mtaq.admin.diagnostics.health.problem import Problem, count_messages
+from mtaq.broker.setup import get_limited_queues, get_result_queue_names
 from mtaq.rules.rule import Rule
 from mtaq.rules.scopes import Scope
 from mtaq.rules.types.pause import Pause
@@ -16,6 +18,8 @@ from mtaq.rules.types.throttle import Throttle
 
 #: Reading results is optional, so a result queue without consumers is a problem only from this size.
 MAX_UNREAD_RESULTS = 1000
+#: A queue that is this far over ``results-limit`` is not merely waiting for the next trim.
+MAX_UNTRIMMED_RESULTS = 200_000
 MAX_THROTTLES = 5
 #: The connection limit has normally recovered this long after the last backoff.
 BACKOFF_TTL_S = 300
@@ -45,17 +49,14 @@ def check_unread_queues(observation: Observation) -> Iterator[Problem]:
             "requeue`.",
             messages=dead_letter_depth.ready,
         )  # fmt: skip
-    result_queues = (
-        queue_settings.rabbitmq_results,
-        queue_settings.rabbitmq_success,
-        queue_settings.rabbitmq_failure,
-        queue_settings.rabbitmq_retry,
-        queue_settings.rabbitmq_feedback,
-    )
-    for name, threshold in (
-        dict.fromkeys(result_queues, MAX_UNREAD_RESULTS) | {queue_settings.rabbitmq_local: 1}
-    ).items():
-        if not name or name in (
+    yield from _check_results_limit(observation)
+    thresholds = dict.fromkeys(get_result_queue_names(observation.settings), MAX_UNREAD_RESULTS)
+    for name in get_limited_queues(observation.settings):
+        thresholds[name] = (queue_settings.results_limit or 0) + MAX_UNTRIMMED_RESULTS
+    if queue_settings.rabbitmq_local:
+        thresholds[queue_settings.rabbitmq_local] = 1
+    for name, threshold in thresholds.items():
+        if name in (
             queue_settings.rabbitmq_inbox,
             queue_settings.rabbitmq_outbox,
             queue_settings.rabbitmq_dead,
@@ -64,13 +65,37 @@ def check_unread_queues(observation: Observation) -> Iterator[Problem]:
         if (depth := depths.get(name)) is not None and not depth.consumers and depth.ready >= threshold:
             fix = "Start its consumer."
             if name != queue_settings.rabbitmq_local:
-                fix = (
-                    f"Start its consumer, or disable the queue in the configuration and run `mtaq queue purge {name}`."
-                )
+                alternative = "set results-limit" if queue_settings.results_limit is None else "move other mail out"
+                fix = f"Start its consumer, or {alternative} and run `mtaq queue purge {name}`."
             yield Problem(
                 rule=f"unread {name}", severity=WARNING, title=f"The queue {name} has no consumer",
                 text=f"{count_messages(depth.ready)} waiting in it.", fix=fix, messages=depth.ready,
             )  # fmt: skip
+
+
+def _check_results_limit(observation: Observation) -> Iterator[Problem]:
+    """Report the queues that are not trimmed, because they have never been within ``results-limit``."""
+    settings, limit, trim_limits = (
+        observation.settings,
+        observation.settings.queues.results_limit,
+        observation.trim_limits,
+    )
+    if limit is None or trim_limits is None:
+        return
+    for name in get_limited_queues(settings):
+        depth = observation.queues.depths.get(name)
+        if depth is None or depth.consumers or depth.ready <= limit or trim_limits.get(name, math.inf) <= limit:
+            continue
+        # The margin leaves room for the entries that arrive before the next check.
+        fix = f"Consume it, or delete the oldest with `mtaq queue purge {name} --limit {depth.ready - limit // 2}`."
+        if name == settings.queues.rabbitmq_dead:
+            fix = f"Requeue dead letters, or delete old ones with `mtaq queue purge {name} --older-than 30d`."
+        yield Problem(
+            rule=f"results-limit {name}", severity=WARNING, title=f"The queue {name} is over results-limit",
+            text=f"{count_messages(depth.ready)} waiting in it. The limit of {limit:,} deletes nothing until the queue "
+            "has been within it once.",
+            fix=fix, messages=depth.ready,
+        )  # fmt: skip
 
 
 def check_pauses(observation: Observation) -> Iterator[Problem]:

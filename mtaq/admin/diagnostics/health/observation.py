@@ -18,7 +18,7 @@ from mtaq.admin.diagnostics.health.processes import TIMEOUT_S, ProcessHealth, qu
 from mtaq.admin.diagnostics.health.recent_mail import RecentMail, read_recent_mail
 from mtaq.broker.address import EmbeddedAddress, parse_addresses
 from mtaq.broker.connect import connection
-from mtaq.broker.setup import inspect_script_queues, required_queues
+from mtaq.broker.setup import get_limited_queues, inspect_script_queues, required_queues
 from mtaq.config import Settings
 from mtaq.model.errors import MtaqError
 from mtaq.model.queue_message import QueueDepth
@@ -26,6 +26,7 @@ from mtaq.rules.blocking import run_in_thread
 from mtaq.rules.database import open_database
 from mtaq.rules.engine import sqlite_path
 from mtaq.rules.rule import Rule
+from mtaq.rules.trim_limits import read_trim_limits
 from mtaq.storage import catalogue
 from mtaq.storage.content.store import open_message_store
 from mtaq.storage.postgresql.ip_owners import UnavailableIp
@@ -67,6 +68,7 @@ class Observation:
         rules: The unexpired rules, by type.
         database_error: The error from reading the rules, if any.
         store_error: The error from probing the message store, if any.
+        trim_limits: The ``results-limit`` in force for each queue; ``None`` if that is unknown or irrelevant.
         unavailable_ips: The source IPs that no host of the cluster can use, sorted by the host that last had them.
     """
 
@@ -80,6 +82,7 @@ class Observation:
     store_probed_at: float = 0.0
     unavailable_ips: Sequence[UnavailableIp] = ()
     owners_read_at: float = 0.0
+    trim_limits: Mapping[str, int] | None = None
     mail: RecentMail = field(default_factory=RecentMail)
     disks: Sequence[Disk] = ()
     certificates: Sequence[CertificateInfo] = ()
@@ -115,6 +118,7 @@ async def observe(
 
     async def observe_queues() -> None:
         observation.queues = await _read_depths(settings) if queues is None else queues
+        observation.trim_limits = await _read_trim_limits(settings, observation.queues, previous)
 
     async def observe_rules() -> None:
         try:
@@ -168,6 +172,26 @@ async def _read_depths(settings: Settings) -> QueueStatus:
         if not depths:  # otherwise the broker has answered, and only the scripts have not
             return QueueStatus({}, _describe_error(error))
     return QueueStatus(depths)
+
+
+async def _read_trim_limits(
+    settings: Settings, queues: QueueStatus, previous: Observation | None
+) -> Mapping[str, int] | None:
+    """Ask the database only about queues that are over ``results-limit``, and not yet known to be trimmed to it."""
+    limit, known_limits = settings.queues.results_limit, None if previous is None else previous.trim_limits
+    for name in get_limited_queues(settings):
+        depth = queues.depths.get(name)
+        if limit and depth is not None and depth.ready > limit and (known_limits or {}).get(name) != limit:
+            break
+    else:
+        return known_limits
+    path = sqlite_path(settings.database_address)
+    if path is not None and not path.exists():  # opening would create it
+        return {}
+    try:
+        return await run_in_thread(lambda: read_trim_limits(settings.database_address), timeout_s=TIMEOUT_S)
+    except (MtaqError, OSError):  # reading the rules reports an outage
+        return known_limits
 
 
 def _read_rules(settings: Settings) -> dict[str, list[Any]]:
