@@ -22,10 +22,14 @@ from mtaq.config import Settings
 from mtaq.model.codec import is_stored
 from mtaq.model.errors import BadMessage, ContentLost, StoreUnavailable
 from mtaq.model.queue_message import INBOX_TYPE, ScannedMessage
+from mtaq.model.script_decision import without_reserved
 from mtaq.model.stored_key import parse_key
 from mtaq.storage.content.store import open_message_store
 
-_STILL_QUEUED_REASON = "the message is still queued. To retry a deferred message now, use `mtaq flush --id ID`"
+_STILL_QUEUED_REASON = (
+    "the message is still queued. To retry a deferred message now, use `mtaq flush --id ID`; to send held mail, use "
+    "`mtaq release ID`"
+)
 #: Properties that describe the original delivery and must not carry over.
 _STALE_PROPERTIES = (
     "message-id", "parent-copy-id", "results", "seen", "nextattempt", "delayed", "maxdelivertime", "idempotency-key",
@@ -160,7 +164,7 @@ async def _prepare_resend(copy: Copy, properties: Mapping[str, Any], settings: S
         raise BadMessage("the message had its own DKIM key, which is not saved in delivery results")
     if is_stored(properties):
         await _check_stored_content(properties["key"], settings)
-    message = {name: value for name, value in properties.items() if name not in _STALE_PROPERTIES}
+    message = {name: value for name, value in without_reserved(properties).items() if name not in _STALE_PROPERTIES}
     return prepare_injection(orjson.dumps(message | {"copy-id": copy.id}), settings)
 
 

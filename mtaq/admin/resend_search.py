@@ -15,6 +15,7 @@ from mtaq.model.amqp_headers import DEAD_QUEUE_HEADER, OUTCOME_HEADER, is_return
 from mtaq.model.codec import is_stored
 from mtaq.model.errors import UnconfirmedPublish
 from mtaq.model.queue_message import RESULT_TYPE, ScannedMessage
+from mtaq.model.script_decision import is_held
 from mtaq.telemetry.event_types import REPEATED
 
 #: How many messages of each result or archive queue are searched, oldest first.
@@ -30,7 +31,17 @@ _OTHER_RECIPIENT_REASON = (
     "the archive has only the original, which was addressed to someone else. To resend the copies that a script "
     "makes, have it set `keepmime`"
 )
-_PENDING_STATUSES = ("waiting", "awaiting_script", "queued", "scheduled", "held", "paused", "deferred", "cancelling")
+_PENDING_STATUSES = (
+    "waiting",
+    "awaiting_script",
+    "queued",
+    "scheduled",
+    "held",
+    "paused",
+    "deferred",
+    "cancelling",
+    "awaiting_release",
+)
 
 CopyState = Literal["delivered", "failed", "pending"]
 
@@ -125,6 +136,9 @@ class CopySearch:
     def _visit_dead_letter(self, message: ScannedMessage) -> None:
         if message.type == RESULT_TYPE or is_returned_result(message.headers):
             self._visit_result(message)
+            return
+        if is_held(message.body):
+            self._find(QueuedMail(message), "pending")
             return
         can_requeue = message.type not in NON_MAIL_TYPES or DEAD_QUEUE_HEADER.is_in(message.headers)
         if can_requeue and (copy := self._find(QueuedMail(message), "failed")) is not None:

@@ -25,6 +25,7 @@ from mtaq.model.errors import BadMessage, BrokerUnavailable, TooLarge
 from mtaq.model.identity import recipient_id
 from mtaq.model.outbox import decode_outbox, parse_outbox_properties
 from mtaq.model.queue_message import QueueMessage
+from mtaq.model.script_decision import FIRST_PROPERTY, TRANSACTION_PROPERTY, without_decision
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.model.times import format_time, utc_now
 from mtaq.protocols.mime.edit import edit_headers
@@ -61,6 +62,9 @@ class _Content(NamedTuple):
     def address(self, copy: _Copy, *, is_received: bool = False) -> Properties:
         """Return the JSON of one copy."""
         properties = self.properties | {"recipient": copy.recipient, "message-id": copy.message_id}
+        if is_received:
+            transaction_id, _, number = (copy.parent_id or copy.id).rpartition(".")
+            properties |= {TRANSACTION_PROPERTY: transaction_id, FIRST_PROPERTY: number == "1"}
         if is_received and isinstance(properties.get("extracted"), dict):
             properties["extracted"] = properties["extracted"] | {"recipient": address_parts(copy.recipient)}
         return properties
@@ -208,6 +212,7 @@ async def _archive(
     archive = settings.reception.smtp_archive
     if archive is None:
         return
+    contents = [_Content(without_decision(properties), copies) for properties, copies in contents]
     if queue == settings.queues.rabbitmq_outbox:  # mail for the inbox is already rendered, and in the inbox format
         contents = [rendered for content in contents for rendered in await _render_for_archive(content, settings)]
         if archive.queue is not None:

@@ -55,6 +55,11 @@ class MessageBatch(Sequence[Message]):
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         unsettled_messages = [message for message in self._messages if not message.is_settled]
+        try:
+            for message in unsettled_messages if error is None else ():
+                message.encode_decisions()
+        except Exception as encoding_error:  # it counts as an error in the block
+            return await self._on_failure(unsettled_messages, encoding_error)
         if isinstance(error, Exception) and unsettled_messages:
             return await self._on_failure(unsettled_messages, error)
         for message in unsettled_messages:

@@ -83,6 +83,7 @@ class Consumption:
         message_factory: MessageFactory,
         store: MessageStore | None = None,
         forward: Callable[[Publication], Awaitable[None]] | None = None,
+        outbox: str = "outbox",
     ) -> None:
         """Prepare to consume *queue*.
 
@@ -92,6 +93,7 @@ class Consumption:
         self._store = store
         self._broker = broker
         self._queue = queue
+        self._outbox = outbox
         self._max_tries = tries
         self._dead_letter_queue = dead
         self._wait_s = wait_s
@@ -290,7 +292,7 @@ class Consumption:
 
     def _build_message(self, delivery: QueueDelivery, properties: dict[str, Any]) -> Message:
         message = self._message_factory(delivery, properties, self.handle_failure)
-        message.store = self._store
+        message.store, message.outbox = self._store, self._outbox
         message.on_forward = self._forward_window.submit
         return message
 

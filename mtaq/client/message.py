@@ -9,12 +9,13 @@ import asyncio
 import email
 import time
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, MutableMapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Mapping, MutableMapping, Sequence
 from datetime import timedelta
 from email.message import EmailMessage
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
+from mtaq.client.decisions import build_bcc_copy, build_decided_copy
 from mtaq.client.encoding import correlation_id, encode_json, resolve_priority, to_seconds
 from mtaq.client.forwarding import Publication
 from mtaq.model.amqp_headers import FORWARD, ORIGIN_HEADER, REDELIVERED_HEADER, SCRIPT_HEADER, TRIES_HEADER
@@ -26,6 +27,7 @@ from mtaq.model.codec import (
     get_stored_header,
     is_stored,
 )
+from mtaq.model.coercion import coerce_address
 from mtaq.model.copies import (
     COPIED_STEP,
     compute_checksum,
@@ -36,9 +38,23 @@ from mtaq.model.copies import (
 )
 from mtaq.model.errors import BadMessage
 from mtaq.model.legacy_ids import legacy_script_copy_id, needs_legacy_copy_ids
-from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage
+from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage, is_outbox_subqueue
+from mtaq.model.script_decision import (
+    DEFAULT_STATUS,
+    FIRST_PROPERTY,
+    MAX_NOTES,
+    NOTES_PROPERTY,
+    Action,
+    ScriptDecision,
+    is_first_copy,
+    parse_decision,
+    read_notes,
+    read_transaction_id,
+    to_single_line,
+)
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.protocols.mime.policy import SMTP_POLICY
+from mtaq.protocols.smtp.grammar import parse_mailbox
 from mtaq.storage.content.store import MessageStore
 
 if TYPE_CHECKING:
@@ -80,6 +96,11 @@ class Message(MutableMapping[str, Any]):
         self._is_settled = False
         self._in_with_block = False
         self._pending_forwards: list[Publication] = []
+        self._decision: ScriptDecision | None = None
+        self._bcc_addresses: tuple[str, ...] = ()
+        self._are_decisions_encoded = False
+        self._first_recipients: dict[str, Any] = {}  # by queue
+        self.outbox = "outbox"  #: the queue that decisions and Bcc copies are published to
         self._publish_counts: dict[tuple[str, str, str], int] = {}
         #: Publishes the forwards and then acknowledges the message; set by the consumer.
         self.on_forward: Callable[[QueueDelivery, Sequence[Publication]], None] | None = None
@@ -109,6 +130,16 @@ class Message(MutableMapping[str, Any]):
     def copy_id(self) -> str:
         """The ID of this copy. It is the parent ID of every copy that the script publishes from it."""
         return self._identity.id if self.consumed.type != RESULT_TYPE else self._identity.parent_id
+
+    @property
+    def transaction_id(self) -> str:
+        """The ID of the mail, which the copies for all its recipients share."""
+        return read_transaction_id(self._properties) or self.copy_id
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this is the mail's first copy in its queue. It stays true when the message is retried."""
+        return is_first_copy(self._properties)
 
     @property
     def envelope(self) -> str:
@@ -262,7 +293,7 @@ class Message(MutableMapping[str, Any]):
 
         The loop does not wait for the confirm: the original is acknowledged when the confirm arrives, and redelivered
         if the publish fails. Call it several times for several copies. In async code, ``await`` is optional. The
-        arguments are those of ``Queues.publish``.
+        arguments are those of ``Queues.publish``. A copy for the outbox is left out if the block makes a decision.
 
         Raises:
             RuntimeError: The call is outside the message's block, or after ``ack`` or ``requeue``.
@@ -275,10 +306,104 @@ class Message(MutableMapping[str, Any]):
         self._pending_forwards.append(Publication(queue, self.encode(queue, priority), to_seconds(delay)))
         return _CompletedAwaitable()
 
+    def reject(self, reason: str, *, status: str = DEFAULT_STATUS) -> None:
+        """Fail this copy instead of delivering it. If the sender gets a bounce, it quotes *reason*.
+
+        Like ``discard`` and ``hold``, this takes effect when the message is acknowledged, and replaces every
+        ``forward`` to the outbox. Only the first of these decisions counts.
+
+        Raises:
+            ValueError: *status* is not a permanent enhanced status code.
+        """
+        self._decide("reject", reason, status)
+
+    def discard(self, reason: str | None = None) -> None:
+        """Drop this copy, without a bounce or a result. The trace shows *reason*."""
+        self._decide("discard", reason)
+
+    def hold(self, reason: str) -> None:
+        """Keep this copy, with the script's changes, until an operator releases or rejects it."""
+        self._decide("hold", reason)
+
+    def _decide(self, action: Action, reason: object, status: str = DEFAULT_STATUS) -> None:
+        self._check_unsettled(action)
+        try:
+            decision = parse_decision({"action": action, "reason": str(reason or ""), "status": status})
+        except BadMessage as error:
+            raise ValueError(f"expected a permanent status code, such as {DEFAULT_STATUS}, not {status!r}") from error
+        self._decision = self._decision or decision
+
+    def bcc(self, address: str) -> None:
+        """Also send the message to *address*, with all of the script's changes and whatever it decides.
+
+        The sender gets no bounce or other DSN for that copy.
+
+        Raises:
+            ValueError: *address* is not one valid address.
+        """
+        self._check_unsettled("bcc")
+        if not isinstance(address, str):
+            raise TypeError(f"bcc() takes one address, not {type(address).__name__}")
+        try:
+            bare_address = coerce_address(address) if address.strip().isprintable() else address
+            mailbox = str(parse_mailbox(bare_address, strict=False, smtputf8=True))
+        except ValueError as error:
+            raise ValueError(f"bcc({address!r}): {error}") from error
+        if mailbox not in self._bcc_addresses:
+            self._bcc_addresses += (mailbox,)
+
+    def _check_unsettled(self, method: str) -> None:
+        if self._is_settled:
+            raise RuntimeError(f"call {method}() before the message's block ends, and before ack() or requeue()")
+
+    def add_note(self, text: str) -> None:
+        """Add a line to the trace of the copies that are published from now on."""
+        if (note := to_single_line(text)) not in (notes := self.notes):
+            self._properties[NOTES_PROPERTY] = [*notes, note][-MAX_NOTES:]
+
+    @property
+    def notes(self) -> list[str]:
+        """The lines that ``add_note`` has added."""
+        return read_notes(self._properties)
+
+    @property
+    def decision(self) -> ScriptDecision | None:
+        """The first call to ``reject``, ``discard`` or ``hold``, if any."""
+        return self._decision
+
+    @property
+    def bcc_addresses(self) -> tuple[str, ...]:
+        """The addresses that ``bcc`` has added."""
+        return self._bcc_addresses
+
+    def is_withheld_from(self, queue: str) -> bool:
+        """Return whether a decision keeps this message from being published to *queue*."""
+        return self._decision is not None and (queue == self.outbox or is_outbox_subqueue(queue, self.outbox))
+
+    def encode_decisions(self) -> None:
+        """Turn the decision and the Bcc addresses into forwards. Called when the block ends.
+
+        Raises:
+            TypeError: A property cannot be serialized as JSON.
+        """
+        if self._is_settled or self._are_decisions_encoded or not (self._decision or self._bcc_addresses):
+            return
+        copies = [build_bcc_copy(self._properties, address) for address in self._bcc_addresses]
+        # Discarding a result must not add a step to the trace of the message that it reports on.
+        if self._decision and not (self._decision.action == "discard" and self.consumed.type == RESULT_TYPE):
+            copies.append(build_decided_copy(self._properties, self._decision))
+        # These go first, so that nothing is forwarded if the outbox has another name.
+        self._pending_forwards = [
+            *(Publication(self.outbox, self._encode(copy, self.outbox, None)) for copy in copies),
+            *(forward for forward in self._pending_forwards if not self.is_withheld_from(forward.queue)),
+        ]
+        self._are_decisions_encoded = True
+
     def ack(self) -> None:
         """Acknowledge the message, removing it from the queue. If it was forwarded, this happens after the confirm."""
         if self._is_settled:
             return
+        self.encode_decisions()
         self._is_settled = True
         forwards, self._pending_forwards = self._pending_forwards, []
         if forwards and self.on_forward is not None:
@@ -293,38 +418,48 @@ class Message(MutableMapping[str, Any]):
             self._call_in_loop(self.consumed.requeue)
 
     def cancel_forwards(self) -> None:
-        """Undo the ``forward`` calls made in the current ``with`` block."""
-        self._pending_forwards = []
+        """Undo the ``forward`` and ``bcc`` calls and the decision of the current ``with`` block."""
+        self._pending_forwards, self._first_recipients = [], {}
+        self._decision, self._bcc_addresses, self._are_decisions_encoded = None, (), False
 
     def _call_in_loop(self, function: Callable[..., None], *args: Any) -> None:
         function(*args)
 
     def encode(self, queue: str, priority: int | None = None) -> QueueMessage:
         """Encode a copy of this message for *queue*, keeping its trace context, priority and identity."""
+        return self._encode(self._properties, queue, priority)
+
+    def _encode(self, properties: Mapping[str, Any], queue: str, priority: int | None) -> QueueMessage:
+        if queue != self.outbox and is_first_copy(properties):
+            recipient = properties.get("recipient")
+            if self._first_recipients.setdefault(queue, recipient) != recipient:
+                properties = {**properties, FIRST_PROPERTY: False}
         headers = self.trace_headers | SCRIPT_HEADER.write(self.script_times)
         if self.redelivered:
             headers |= REDELIVERED_HEADER.write()
         return QueueMessage(
-            body=encode_json(self._properties),
+            body=encode_json(properties),
             type=OUTBOX_TYPE,
-            correlation_id=correlation_id(self._properties) or self.consumed.correlation_id,
-            publish_id=self.next_message_id(queue),
-            priority=resolve_priority(self._properties, priority, self.consumed.priority),
+            correlation_id=correlation_id(properties) or self.consumed.correlation_id,
+            publish_id=self.next_message_id(queue, properties),
+            priority=resolve_priority(properties, priority, self.consumed.priority),
             headers=headers,
         )
 
-    def next_message_id(self, queue: str) -> str:
+    def next_message_id(self, queue: str, properties: Mapping[str, Any] | None = None) -> str:
         """Return the AMQP message_id for the next publish of this message, which holds the new copy's ID.
 
         The ID depends on the consumed message, both queues, the copy's content and destination, and the number of such
         copies so far. A script that publishes the same copy again produces the same ID, so only one of them is sent.
         """
         identity, consumed = self._identity, self.consumed
-        checksum = compute_checksum(self._properties)
+        properties = self._properties if properties is None else properties
+        checksum = compute_checksum(properties)
         is_legacy = needs_legacy_copy_ids(consumed, self.amqp_id, identity)
         # Without a digest, mtaq 0.3 may have queued it, and a script of that version may have forwarded it already.
-        step = COPIED_STEP + compute_digest(self._properties) if identity.has_digest else ""
-        destination = (queue, self.envelope, self.recipient if is_legacy else checksum + step)
+        step = COPIED_STEP + compute_digest(properties) if identity.has_digest else ""
+        sender, recipient = str(properties.get("envelope") or ""), str(properties.get("recipient") or "")
+        destination = (queue, sender, recipient if is_legacy else checksum + step)
         number = self._publish_counts[destination] = self._publish_counts.get(destination, 0) + 1
         if is_legacy:
             return legacy_script_copy_id(consumed, self.amqp_id, destination, number)
@@ -347,6 +482,12 @@ class Message(MutableMapping[str, Any]):
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         if error is None:
+            try:
+                self.encode_decisions()
+            except Exception as encoding_error:  # it counts as an error in the block
+                if await self.__aexit__(type(encoding_error), encoding_error, None):
+                    return False
+                raise
             was_forwarded = bool(self._pending_forwards)
             self.ack()
             if was_forwarded:

@@ -35,6 +35,7 @@ from mtaq.model.amqp_headers import REDELIVERED_HEADER
 from mtaq.model.errors import BadMessage, ConfigError, TopologyMismatch
 from mtaq.model.identity import RANDOM_BYTES
 from mtaq.model.queue_message import QueueMessage, QueueSpec
+from mtaq.model.script_decision import FIRST_PROPERTY, TRANSACTION_PROPERTY
 from mtaq.storage.content.offload import OFFLOAD_THRESHOLD_BYTES, offload_content, offload_queue_message
 from mtaq.storage.content.store import MessageStore
 
@@ -109,6 +110,7 @@ class ConsumeOptions(TypedDict, total=False):
     dead: str
     wait_s: float
     retry_delays_s: Sequence[float]
+    outbox: str
 
 
 class Queues:
@@ -208,6 +210,7 @@ class Queues:
         batch: int | None = None,
         batch_wait_s: float = 1.0,
         message_factory: MessageFactory = Message,
+        outbox: str = "outbox",
     ) -> Consumption | BatchConsumption:
         """Consume *queue* with ``async for``. Several tasks may share the iterator.
 
@@ -222,6 +225,7 @@ class Queues:
             batch: Yield batches of up to this many messages; *prefetch* is raised to match.
             batch_wait_s: Maximum wait for a batch to fill, counted from its first message.
             message_factory: The message class or factory.
+            outbox: The name of the outbox, which receives decisions and Bcc copies.
 
         Raises:
             BrokerError: During iteration, if the queue does not exist or a forwarded message was rejected.
@@ -240,6 +244,7 @@ class Queues:
             message_factory=message_factory,
             forward=self._publish,
             store=self._read_store,
+            outbox=outbox,
         )
         self._consumptions.append(consumption)
         if self._reporter is not None:
@@ -276,7 +281,8 @@ class Queues:
         """Publish *message* to *queue* and wait for the broker's confirm.
 
         A consumed message keeps its trace context, priority and ID. If a message store is configured, content over 8 MB
-        is stored there, since the broker might reject it.
+        is stored there, since the broker might reject it. A message that the script has rejected, discarded or held
+        is not published to the outbox.
 
         Args:
             queue: The destination queue, which must exist.
@@ -291,6 +297,8 @@ class Queues:
             StoreUnavailable: The content could not be written to the message store.
         """
         if isinstance(message, Message):
+            if message.is_withheld_from(queue):
+                return
             queue_message = message.encode(queue, priority)
         else:
             queue_message = encode_new_message(message, new_copy_id(), priority)
@@ -347,6 +355,9 @@ class Queues:
                 offloaded_message | {name: queued_message[name] for name in ("recipient", "message-id")}
                 for queued_message in messages
             ]
+        if outbox != "outbox":  # it may be a script's queue
+            transaction = {TRANSACTION_PROPERTY: messages[0]["message-id"].rpartition(".")[0]}
+            messages = [item | transaction | {FIRST_PROPERTY: item is messages[0]} for item in messages]
         for start in range(0, len(messages), _MAX_CONCURRENT_PUBLISHES):
             chunk = messages[start : start + _MAX_CONCURRENT_PUBLISHES]
             queue_messages = (encode_new_message(message, message["message-id"]) for message in chunk)

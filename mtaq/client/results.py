@@ -11,6 +11,7 @@ from typing import Any, Literal, Self, cast, get_args
 from mtaq.client.message import Message
 from mtaq.model.amqp_headers import OUTCOME_HEADER
 from mtaq.model.errors import BadMessage
+from mtaq.model.script_decision import RESERVED_PROPERTIES
 from mtaq.model.times import parse_time
 
 State = Literal["delivered", "deferred", "failed"]
@@ -21,7 +22,7 @@ KNOWN_PROPERTIES = frozenset((
     "idempotency-key", "inlinecss", "ips", "keepmime", "key", "maxattempts", "maxdelivertime", "message-id", "mime",
     "mime-base64", "nextattempt", "pool", "priority", "queues", "received", "recipient", "refused", "requiretls",
     "results", "retries", "security", "seen", "size", "smarthost", "smtputf8", "spool", "tags",
-    "mime-header", "mime-header-base64", "idempotency-scope", "copy-id", "parent-copy-id",
+    "mime-header", "mime-header-base64", "idempotency-scope", "copy-id", "parent-copy-id", *RESERVED_PROPERTIES,
 ))  # fmt: skip
 
 

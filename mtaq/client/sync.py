@@ -159,7 +159,11 @@ class Message(async_message.Message):
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         if error is None:
-            self.ack()
+            try:
+                self.ack()
+            except Exception as encoding_error:  # it counts as an error in the block
+                if not self.__exit__(type(encoding_error), encoding_error, None):
+                    raise
             return False
         return self._loop.run(super().__aexit__(exc_type, error, traceback))
 
@@ -239,6 +243,7 @@ class Queues:
         retry_delays_s: Sequence[float] = DEFAULT_RETRY_DELAYS_S,
         batch: int | None = None,
         batch_wait_s: float = 1.0,
+        outbox: str = "outbox",
     ) -> Iterator[Any]:
         """Iterate over a queue; see ``mtaq.client.Queues.consume``."""
         options: async_queues.ConsumeOptions = {
@@ -247,6 +252,7 @@ class Queues:
             "dead": dead,
             "wait_s": wait_s,
             "retry_delays_s": retry_delays_s,
+            "outbox": outbox,
         }
         factory = functools.partial(Message, self._loop)
 

@@ -117,6 +117,8 @@ def is_undeliverable_bounce(message: OutboxMessage, outcome: AttemptOutcome) -> 
     """
     if not isinstance(outcome, Failed) or message.envelope or outcome.result["description"] == CANCELLED_DESCRIPTION:
         return False
+    if message.decision is not None:  # a script rejected it on purpose
+        return False
     return _REPORT_HEADER.search(message.content, 0, body_start(message.content)) is not None
 
 

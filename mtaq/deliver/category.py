@@ -21,6 +21,7 @@ from mtaq.protocols.reports.categories import (
     RELAY_DENIED,
     categorize_reply,
 )
+from mtaq.telemetry.event_types import REJECTED
 
 FailureScope = Literal["message", "recipient", "host", "site", "here"]
 """The scope of a failure: the message, the recipient, one MX host, the whole site, or the local system."""
@@ -62,7 +63,7 @@ def failure_category(result: AttemptResult, sender: str = "", recipient: str = "
         return "tls"
     if result.state == "auth":
         return "auth"
-    if result.state == "suppression":
+    if result.state == "suppression" or result.reason == REJECTED:  # whatever the text says about the mailbox
         return "policy"
     if result.state == "process" and result.result == "invalid":
         if result.status == "5.1.7":

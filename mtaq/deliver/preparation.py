@@ -22,10 +22,11 @@ from mtaq.model.errors import BadMessage, StoreError
 from mtaq.model.outbox import apply_outbox_changes
 from mtaq.model.parking import ParkingState, Postponed, parse_parking_headers
 from mtaq.model.queue_message import QueueDelivery
+from mtaq.model.script_decision import ScriptDecision
 from mtaq.rules.rule_set import LiveRules
 from mtaq.storage.journal.claimed import ClaimedMessage, read_delivery, validate_result_queues
 from mtaq.storage.journal.local import Claim, DeliveryJournal
-from mtaq.telemetry.event_types import CANCELLED, DELIVERY_UNCHANGED
+from mtaq.telemetry.event_types import CANCELLED, DELIVERY_UNCHANGED, REJECTED
 from mtaq.telemetry.events import EventLog
 from mtaq.templating.render import render_message_async
 
@@ -37,6 +38,19 @@ _EXPIRED_RESULT: Final = AttemptResult(
     description="message expired before it could be delivered",
     final=True,
 )
+
+
+def _build_rejection(decision: ScriptDecision) -> AttemptResult:
+    description = decision.reason or "rejected by local policy"
+    return AttemptResult(
+        state="process",
+        result="error",
+        code=550,
+        status=decision.status,
+        description=description,
+        final=True,
+        reason=REJECTED,
+    )
 
 
 class DeliveryAttempt:
@@ -154,7 +168,7 @@ class MessagePreparer:
         claimed, message, schedule = attempt.claimed, attempt.message, attempt.schedule
         while True:
             cancelled_result = check_cancelled(self._rules, claimed)
-            if cancelled_result is None and schedule.until is not None:
+            if cancelled_result is None and message.decision is None and schedule.until is not None:
                 return NotDue(schedule.until)
             if self._journal.is_writable:
                 break
@@ -164,6 +178,8 @@ class MessagePreparer:
         attempt.deadline = attempt.started_at + options.delivery_attempt_timeout
         if cancelled_result is not None:
             return cancelled_result
+        if message.decision is not None:
+            return _build_rejection(message.decision)
         if schedule.action == "expire":
             return _EXPIRED_RESULT
         if message.idempotency_key is not None and not claim.has_idempotency_key:

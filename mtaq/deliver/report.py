@@ -39,7 +39,9 @@ from mtaq.telemetry.event_types import (
     DELIVERY_THROTTLED,
     DELIVERY_UNCERTAIN,
     MESSAGE_RETURNED,
+    REJECTED,
     REPEATED,
+    Event,
     Fields,
 )
 from mtaq.telemetry.events import EventLog
@@ -197,7 +199,10 @@ class DeliveryLogger:
             fields["egress_source"] = peer.source
             fields["tls_version"] = peer.cipher["version"] if peer.cipher is not None else None
         event = _OUTCOME_EVENTS[outcome_name]
-        self._attempt_counters[outcome_name].inc()
+        if attempt_result.reason == REJECTED:
+            fields["attempt"] = None
+        else:
+            self._attempt_counters[outcome_name].inc()
         detail = _build_history_detail(claimed_message, () if peer is None else peer.transcript)
         if isinstance(outcome, Delivered):
             detail.delivered_properties = message.properties
@@ -206,6 +211,21 @@ class DeliveryLogger:
             self._log_dsn(message, outcome.dsn)
         if message.template is not None and not message.attempts:
             self._log_ignored_bcc(message)
+
+    def log_decision(self, event: Event, claimed_message: ClaimedMessage, reason: str) -> None:
+        """Log that a script has discarded or held a message."""
+        message = claimed_message.message
+        self._events.write(
+            event,
+            _build_history_detail(claimed_message, ()),
+            message_id=message.message_id,
+            copy_id=message.copy_id,
+            parent_copy_id=_get_parent_id(claimed_message),
+            reverse_path=message.envelope,
+            forward_path=message.recipient,
+            tags=",".join(message.tags) or None,
+            reason=reason or None,
+        )
 
     def log_offline(self, source: str | None, target: Target, reason: str) -> None:
         """Log that an MX host's address is skipped for a while."""

@@ -159,6 +159,11 @@ class ResultPublisher:
         self._log_dead_letter(_read_log_fields(delivery), identity, len(delivery.body), reason)
         await self._dead_letter_original(delivery, identity, reason)
 
+    async def hold(self, claimed_message: ClaimedMessage, reason: str) -> None:
+        """Copy a message to the dead-letter queue, where its decision marks it as held; see ``mtaq.admin.held``."""
+        text = f"held by a script: {reason}" if reason else "held by a script"
+        await self._dead_letter_original(claimed_message.delivery, claimed_message.identity, text)
+
     async def _dead_letter_original(self, delivery: QueueDelivery, identity: CopyIdentity, reason: str) -> None:
         dead_letter = add_reason(build_dead_letter(delivery, identity), reason)
         await self._publish(self._names.dead, dead_letter, max_rejections=math.inf)

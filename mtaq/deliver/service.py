@@ -15,7 +15,7 @@ from typing import Final
 from mtaq.broker.port import Broker, Consumer
 from mtaq.deliver.attempt import AttemptRunner
 from mtaq.deliver.attempt_result import AttemptResult
-from mtaq.deliver.cancellation import confirm_cancellation
+from mtaq.deliver.cancellation import check_cancelled, confirm_cancellation
 from mtaq.deliver.contents import ContentLoader
 from mtaq.deliver.decide import decide_outcome
 from mtaq.deliver.live_options import LiveOptions
@@ -33,7 +33,7 @@ from mtaq.rules.rule_set import LiveRules
 from mtaq.storage.journal.claimed import ClaimedMessage
 from mtaq.storage.journal.codec import decode_outcome, encode_entry, restore_identity
 from mtaq.storage.journal.local import Claim, DeliveryJournal, EarlierAttempt
-from mtaq.telemetry.event_types import CANCELLED
+from mtaq.telemetry.event_types import CANCELLED, MESSAGE_DISCARDED, MESSAGE_HELD
 from mtaq.telemetry.events import EventLog
 
 #: Polling of a message claimed by another process. After the last poll the message is delayed, so that a hung process
@@ -169,6 +169,8 @@ class DeliveryService:
         with claim:
             if claim.needs_lookup() and await self._resume_from_journal(claim):
                 return claimed_message.delivery.ack()
+            if claimed_message.message.decision is not None and await self._discard_or_hold(claimed_message):
+                return claimed_message.delivery.ack()
             result, outcome = await self._attempt(claim)
             has_follow_ups = self._publisher.has_follow_ups(claimed_message, outcome)
             # A parked copy keeps its AMQP message_id, and with it its journal key, unless it has none.
@@ -196,6 +198,19 @@ class DeliveryService:
             await self._publisher.publish_outcome(journaled_message, decode_outcome(entry.data))
             claim.settle()
         return earlier.is_duplicate
+
+    async def _discard_or_hold(self, claimed: ClaimedMessage) -> bool:
+        """Carry out a script's decision that has no result; return false if the message is to fail instead."""
+        decision = claimed.message.decision
+        assert decision is not None
+        if decision.action == "reject" or check_cancelled(self._rules, claimed) is not None:
+            return False
+        if decision.action == "hold":
+            await self._publisher.hold(claimed, decision.reason)
+            self._logger.log_decision(MESSAGE_HELD, claimed, decision.reason)
+        else:
+            self._logger.log_decision(MESSAGE_DISCARDED, claimed, decision.reason)
+        return True
 
     async def _attempt(self, claim: Claim) -> tuple[AttemptResult | Postponed | NotDue, Outcome]:
         """Send the message unless something stands in the way, and decide its outcome."""

@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 
 from mtaq.model.dkim_property import DkimRequest
 from mtaq.model.dsn import EMPTY_DSN_REQUEST, DsnRequest
+from mtaq.model.script_decision import ScriptDecision
 from mtaq.model.stored_key import StoredKey
 
 Body = Literal["7bit", "8bitmime", "binarymime"]
@@ -159,6 +160,7 @@ class OutboxMessage:
         template: The unrendered MIME template or message object, kept after rendering; ``None`` for literal content.
         data: Template variables; ``None`` disables templating.
         inline_css: Whether to inline CSS into the HTML elements.
+        decision: What a script wants done with the message instead of delivering it.
     """
 
     properties: Mapping[str, Any] = field(repr=False)
@@ -196,6 +198,7 @@ class OutboxMessage:
     template: bytes | Mapping[str, Any] | None = field(default=None, repr=False)
     data: Mapping[str, Any] | None = field(default=None, repr=False)
     inline_css: bool = False
+    decision: ScriptDecision | None = None
 
     @property
     def size_bytes(self) -> int:

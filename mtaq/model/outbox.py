@@ -32,6 +32,7 @@ from mtaq.model.dkim_property import decode_dkim, without_keys
 from mtaq.model.dsn import DsnRequest, parse_dsn
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import Body, OutboxMessage, Security, Smarthost
+from mtaq.model.script_decision import DECISION_PROPERTY, parse_decision
 from mtaq.model.stored_key import StoredKey, is_mtaq_key, parse_key
 from mtaq.model.times import parse_time
 
@@ -72,6 +73,8 @@ def load_outbox_json(body: bytes) -> dict[str, Any]:
 
 def parse_outbox_properties(properties: dict[str, Any]) -> OutboxMessage:
     """Parse a message's JSON object, which is modified and kept; the second half of ``decode_outbox``."""
+    if properties.get("seen") == DECISION_PROPERTY:  # see OLDER_RELEASE_GUARD
+        del properties["seen"]
     mime = properties.get("mime")
     mime_structure = mime if isinstance(mime, dict) else None
     key = None
@@ -124,6 +127,7 @@ _IMMUTABLE_PROPERTIES: Final = frozenset(
         "results",
         "seen",
         "dkim",
+        DECISION_PROPERTY,
     }
 )
 
@@ -395,5 +399,6 @@ _PROPERTY_SPECS: Final[Mapping[str, tuple[str, type, Callable[[str, Any], Any] |
     "idempotency-scope": ("idempotency_scope", str, None),
     "data": ("data", dict, None),
     "inlinecss": ("inline_css", bool, None),
+    DECISION_PROPERTY: ("decision", object, lambda _, value: parse_decision(value)),
 }
 """Maps each JSON property to its ``OutboxMessage`` field, required type and parser."""

@@ -341,7 +341,8 @@ class Intake:
             if destination is destinations[-1]:
                 message.content = b""  # free large content before publishing
             properties = message.properties if report is None else message.properties | {"report": report}
-            encoded_copies = encode_inbox(properties, destination.recipients, content, message.key)
+            has_first = len(destinations) == 1 or destination is _find_first(destination.queue, destinations, message)
+            encoded_copies = encode_inbox(properties, destination.recipients, content, message.key, has_first=has_first)
             fingerprint, step = _fingerprint(properties, content, message.key)
             del content
             for recipient, body in encoded_copies:
@@ -405,6 +406,12 @@ class Intake:
         self._events.write(MESSAGE_REFUSED, EventDetail(subject=headers.get("subject")), **fields)
         self._rejected_mail_saver.save(message, rejection)
         return reply
+
+
+def _find_first(queue: str, destinations: Sequence[QueueRoute], message: ReceivedMessage) -> QueueRoute:
+    """Return the route that has the first copy in *queue*. The archive address counts only if it is alone there."""
+    routes = [route for route in destinations if route.queue == queue]
+    return next((route for route in routes if route.recipients[0] in message.recipients), routes[0])
 
 
 def message_log_fields(message: ReceivedMessage, context: SessionContext) -> Fields:

@@ -30,6 +30,7 @@ from mtaq.model.decision import READ_ONLY_PROPERTIES
 from mtaq.model.identity import recipient_id
 from mtaq.model.message import ConnectionInfo, SpoolFileInfo, StoredBody
 from mtaq.model.reply import Reply
+from mtaq.model.script_decision import FIRST_PROPERTY, TRANSACTION_PROPERTY
 from mtaq.model.stored_key import StoredKey
 from mtaq.model.times import format_time
 from mtaq.protocols.smtp.server_events import MailTransaction
@@ -257,7 +258,9 @@ class ReceivedMessage:
         return assigned_recipients
 
 
-_UNSHARED_PROPERTIES: Final = frozenset(("message-id", "recipient", "recipients", *CONTENT_PROPERTIES))
+_UNSHARED_PROPERTIES: Final = frozenset(
+    ("message-id", "recipient", "recipients", FIRST_PROPERTY, TRANSACTION_PROPERTY, *CONTENT_PROPERTIES)
+)
 
 
 def merge_recipients(transaction: MailTransaction) -> None:
@@ -301,7 +304,12 @@ def _build_origin_json(context: SessionContext) -> dict[str, Any]:
 
 
 def encode_inbox(
-    properties: Mapping[str, Any], recipients: Sequence[InboxRecipient], content: bytes, key: StoredKey | None = None
+    properties: Mapping[str, Any],
+    recipients: Sequence[InboxRecipient],
+    content: bytes,
+    key: StoredKey | None = None,
+    *,
+    has_first: bool = True,
 ) -> Iterator[tuple[InboxRecipient, bytes]]:
     """Yield each recipient with its inbox JSON.
 
@@ -312,6 +320,7 @@ def encode_inbox(
         recipients: Their own properties override the shared ones.
         content: Our ``Received:`` header followed by the original content.
         key: The message store key; if given, *content* holds only the headers.
+        has_first: Whether the first of *recipients* is also the first in its queue.
     """
     content_parts = (
         _build_content_json(content) if key is None else [b"," + orjson.dumps(stored_properties(content, str(key)))[1:]]
@@ -332,7 +341,12 @@ def encode_inbox(
     shared_json = extracted_json + b"," + orjson.dumps(shared_properties)[1:-1]
     for recipient in recipients:
         address = recipient.address
-        recipient_properties: dict[str, Any] = {"message-id": recipient.message_id, "recipient": str(address)}
+        recipient_properties: dict[str, Any] = {
+            "message-id": recipient.message_id,
+            "recipient": str(address),
+            TRANSACTION_PROPERTY: recipient.message_id.rpartition(".")[0],
+            FIRST_PROPERTY: has_first and recipient is recipients[0],
+        }
         if defaults or recipient.properties:
             recipient_properties |= {**defaults, **recipient.properties}
         if extracted_json:

@@ -13,7 +13,7 @@ from mtaq.model.identity import parse_id_time
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.query import split_recipients
 
-_FINAL_EVENTS = ("delivery.delivered", "delivery.failed", "message.purged")
+_FINAL_EVENTS = ("delivery.delivered", "delivery.failed", "message.purged", "message.discarded")
 
 
 def get_copy_id(record: Mapping[str, Any]) -> str:

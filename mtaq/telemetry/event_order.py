@@ -30,7 +30,8 @@ class Stage(IntEnum):
 EVENT_STAGES = {
     **dict.fromkeys(("message.accepted", "message.injected"), Stage.QUEUED),
     **dict.fromkeys(("delivery.parked", "delivery.deferred", "message.cancelled", "outbox.dead"), Stage.UNFINISHED),
-    **dict.fromkeys(("delivery.delivered", "delivery.failed", "message.purged"), Stage.FINISHED),
+    **dict.fromkeys(("message.held", "message.released"), Stage.UNFINISHED),
+    **dict.fromkeys(("delivery.delivered", "delivery.failed", "message.purged", "message.discarded"), Stage.FINISHED),
 }
 
 

@@ -204,6 +204,18 @@ MESSAGE_CONSUMED = Event(
     f"{_ENVELOPE_FIELDS} queue",
     share="mail",
 )
+_DECISION_FIELDS = f"{_ENVELOPE_FIELDS} copy_id parent_copy_id tags reason"
+MESSAGE_DISCARDED = Event("message.discarded", INFO, "A script discarded a message.", _DECISION_FIELDS, share="mail")
+MESSAGE_HELD = Event(
+    "message.held", INFO, "A script held a message; it waits in the dead-letter queue.", _DECISION_FIELDS, share="mail"
+)
+MESSAGE_RELEASED = Event(
+    "message.released",
+    INFO,
+    "History only: an operator released a held message or, if there is a reason, rejected it.",
+    f"{_ENVELOPE_FIELDS} copy_id user reason",
+    share="mail",
+)
 MESSAGE_MISSING = Event(
     "message.missing",
     INFO,
@@ -291,6 +303,8 @@ DELIVERY_DEFERRED = Event(
 REPEATED = "repeated"
 #: The ``reason`` for a message that an operator cancelled.
 CANCELLED = "cancelled"
+#: The ``reason`` for a message that a script rejected, or an operator while it was held.
+REJECTED = "rejected"
 DELIVERY_FAILED = Event(
     "delivery.failed", INFO, "Delivery failed permanently.", f"{_DELIVERY_FIELDS} reason", share="mail"
 )

@@ -152,9 +152,15 @@ def _build_trace(
     events = order_message_events(events, inbound_record)
     steps = [] if inbound_record is None else [build_inbound_step(inbound_record)]
     is_dead = any(event.get("event") == "outbox.dead" for event in events)
+    was_held = False  # a released message has not passed the script again
     for event in events:
-        if "shape" in event and (script_step := build_script_step(event, inbound_record, _is_injected(events))):
+        if (
+            "shape" in event
+            and not was_held
+            and (script_step := build_script_step(event, inbound_record, _is_injected(events)))
+        ):
             steps.append(script_step)
+        was_held = was_held or event.get("event") == "message.held"
         if not (is_dead and event.get("event") == "message.consumed"):  # it left the inbox as a dead letter
             steps.append(build_event_step(event, transcripts))
     steps.sort(key=lambda step: step.at)
@@ -201,7 +207,7 @@ def _find_deciding_event(events: Sequence[Record]) -> Record | None:
             last_event = last_event or event | {"outcome": "delivered", "reply_text": ""}
         elif name == "message.consumed":
             last_event = last_event or event
-        elif name in NOTE_OUTCOMES or name in ("outbox.dead", "message.cancelled"):
+        elif name in NOTE_OUTCOMES or name in ("outbox.dead", "message.cancelled", "message.held", "message.released"):
             last_event = last_event if is_finished or previous_name == "message.purged" else event
         elif name == "delivery.duplicate":  # it lacks the details, so it decides only if the result was not recorded
             last_event = event if not is_finished and event.get("outcome") in _FINAL_OUTCOMES else last_event

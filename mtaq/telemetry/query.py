@@ -272,7 +272,7 @@ def _match_tag(record: Record, pattern: str) -> bool:
 
 
 def _match_user(record: Record, pattern: str) -> bool:
-    is_operator = record.get("event") in ("message.cancelled", "message.purged")
+    is_operator = record.get("event") in ("message.cancelled", "message.purged", "message.released")
     return not is_operator and fold_case(str(record.get("user") or "")) == fold_case(pattern)
 
 

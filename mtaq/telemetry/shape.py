@@ -14,6 +14,8 @@ from zlib import crc32
 
 import orjson
 
+from mtaq.model.script_decision import NOTES_PROPERTY, RESERVED_PROPERTIES, read_notes
+
 #: Properties whose values are kept.
 _STORED_PROPERTIES: Final = frozenset(
     ("envelope", "pool", "tags", "ips", "priority", "maxdelivertime", "maxattempts", "retries", "delayed", "security",
@@ -24,7 +26,7 @@ _CHECKSUMMED_PROPERTIES: Final = frozenset(("connection", "hostname", "received"
 #: Properties that differ even without a script: per-recipient values, delivery state and parsed content.
 _IGNORED_PROPERTIES: Final = frozenset(
     ("message-id", "recipient", "extracted", "size", "results", "seen", "nextattempt", "copy-id", "parent-copy-id")
-)
+).union(RESERVED_PROPERTIES)
 #: Headers that the SMTP server prepends.
 _TRACE_FIELDS: Final = frozenset(
     ("received", "return-path", "date", "from", "message-id", "authentication-results", "received-spf", "x-mq-")
@@ -36,7 +38,7 @@ _FIELD_NAME: Final = re.compile(r"\n([!-9;-~]+)[ \t]*:")
 MAX_PREFIX_BYTES: Final = 8192
 
 Shape = dict[str, Any]
-"""``properties`` by name, names of the header ``fields``, ``size_bytes`` of the content."""
+"""``properties`` by name, names of the header ``fields``, ``size_bytes`` of the content, a script's ``notes``."""
 
 
 class Difference(NamedTuple):
@@ -65,6 +67,8 @@ def build_shape(properties: Mapping[str, Any], size_bytes: int, fields: list[str
     shape: Shape = {"properties": summary, "size_bytes": size_bytes}
     if fields is not None:
         shape["fields"] = fields
+    if NOTES_PROPERTY in properties:
+        shape["notes"] = read_notes(properties)
     return shape
 
 

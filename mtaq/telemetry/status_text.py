@@ -11,14 +11,21 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from mtaq.model.times import humanize_duration
-from mtaq.telemetry.event_types import CANCELLED, REPEATED
+from mtaq.telemetry.event_types import CANCELLED, REJECTED, REPEATED
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.trace_types import MessageTrace
 
 #: The outcomes of messages that left their queue without a delivery result, by event.
-NOTE_OUTCOMES = {"message.purged": "purged", "message.consumed": "consumed", "message.missing": "unknown"}
+NOTE_OUTCOMES = {
+    "message.purged": "purged",
+    "message.discarded": "discarded",
+    "message.consumed": "consumed",
+    "message.missing": "unknown",
+}
 #: The cause of a failure due to the suppression list.
 SUPPRESSED = "suppressed"
+#: The cause of a failure that a script decided, or an operator for held mail.
+REJECTED_BY_SCRIPT = "rejected_by_script"
 
 _HEADLINES = {
     "dropped": "Accepted, then dropped by a hook.",
@@ -30,6 +37,12 @@ _HEADLINES = {
     CANCELLED: "Cancelled by an operator.",
     SUPPRESSED: "Not sent: the recipient is on the suppression list.",
     REPEATED: "Duplicate of an earlier message; it was not sent twice.",
+}
+#: The headlines that end with a script's reason.
+_DECISION_HEADLINES = {
+    "awaiting_release": "Held by your script until an operator releases it",
+    "discarded": "Discarded by your script",
+    REJECTED_BY_SCRIPT: "Rejected without a delivery attempt",
 }
 #: Plain-language explanations of enhanced status codes (RFC 3463 §3).
 _STATUS_EXPLANATIONS = {
@@ -64,8 +77,14 @@ def build_headline(trace: MessageTrace, last_event: Record | None) -> str:
     elapsed_text = f", {humanize_duration((steps[-1].at - trace.steps[0].at).total_seconds())} after it was received"
     if trace.steps[0].event != "message.accepted":
         elapsed_text = ""
-    if (headline := _HEADLINES.get(get_message_status(trace, last_event).outcome)) is not None:
+    outcome = get_message_status(trace, last_event).outcome
+    if (headline := _HEADLINES.get(outcome)) is not None:
         return headline
+    if last_event is not None and outcome in _DECISION_HEADLINES:
+        reason = last_event.get("reply_text" if outcome == REJECTED_BY_SCRIPT else "reason")
+        return add_reason(_DECISION_HEADLINES[outcome], reason)
+    if last_event is not None and last_event.get("event") == "message.released":
+        return "No longer held, and queued in the outbox."
     if last_event is None and trace.steps[0].event == "message.injected":
         return "Queued, with no delivery attempt yet."
     if last_event is None:
@@ -90,13 +109,19 @@ def build_headline(trace: MessageTrace, last_event: Record | None) -> str:
     return f"Failed on the {ordinal} attempt{elapsed_text}; it will not be retried."
 
 
+def add_reason(text: str, reason: object) -> str:
+    """Complete a sentence with a script's or an operator's reason, if there is one."""
+    return f"{text}: {str(reason).rstrip('.')}." if reason else f"{text}."
+
+
 class MessageStatus(NamedTuple):
     """A message's delivery status, with the details needed to explain it to a customer.
 
     Attributes:
         outcome: ``delivered``, ``deferred``, ``failed``, ``refused`` (rejected by the SMTP server), ``dropped`` (by
             local policy), ``repeated`` (a duplicate), ``held``, ``paused``, ``dead`` (dead-lettered), ``cancelling``,
-            ``cancelled``, ``suppressed``, a value of ``NOTE_OUTCOMES``, or ``waiting`` (not attempted yet).
+            ``cancelled``, ``suppressed``, ``awaiting_release`` (held by a script), ``rejected_by_script``, a value of
+            ``NOTE_OUTCOMES``, or ``waiting`` (not attempted yet).
         at: The time of the outcome.
         host: The remote server that replied, if any.
         site: The destination site.
@@ -122,7 +147,12 @@ def get_message_status(trace: MessageTrace, last_event: Record | None) -> Messag
     if trace.outcome == "dropped" or last_event is None:
         return initial_status._replace(outcome="dropped" if trace.outcome == "dropped" else "waiting")
     hold_label = "paused" if last_event.get("reason") == "pause" else "held"
-    outcomes = {"delivery.parked": hold_label, "outbox.dead": "dead", "message.cancelled": "cancelling"}
+    outcomes = {
+        "delivery.parked": hold_label,
+        "outbox.dead": "dead",
+        "message.cancelled": "cancelling",
+        "message.held": "awaiting_release",
+    }
     final_outcome = failure_cause(last_event) or trace.outcome
     return initial_status._replace(
         outcome=outcomes.get(str(last_event.get("event")), final_outcome),
@@ -137,7 +167,9 @@ def get_message_status(trace: MessageTrace, last_event: Record | None) -> Messag
 
 
 def failure_cause(event: Mapping[str, Any]) -> str:
-    """Return why mtaq chose not to send a message (cancelled, duplicate or suppressed), or an empty string."""
+    """Return why mtaq chose not to send a message (cancelled, duplicate, rejected or suppressed), if it did."""
+    if event.get("event") == "delivery.failed" and event.get("reason") == REJECTED:
+        return REJECTED_BY_SCRIPT
     if event.get("state") == "suppression":
         return SUPPRESSED
     return str(event["reason"]) if event.get("reason") in (CANCELLED, REPEATED) else ""
@@ -155,7 +187,7 @@ def build_customer_reply(status: MessageStatus) -> str:
     description += format_recipient(status.recipient.lower())
     timestamp, reply = format_timestamp(status.at), status.reply_text[:_MAX_REPLY_CHARS]
     match status.outcome:
-        case "dropped":
+        case "dropped" | "discarded":
             return f"{description} was received on {timestamp}, but was discarded by our mail policy."
         case "repeated":
             return f"{description} was submitted again on {timestamp}; it was not sent twice."
@@ -163,7 +195,7 @@ def build_customer_reply(status: MessageStatus) -> str:
             return f"{description} was received on {timestamp} and is being processed."
         case "held":
             return f"{description} is queued and will be sent on or after {format_timestamp(status.next_at)}."
-        case "paused":
+        case "paused" | "awaiting_release":
             return f"{description} is on hold and has not been sent yet."
         case "cancelling" | "cancelled" | "purged":
             return f"{description} was cancelled on {timestamp} and will not be delivered."

@@ -22,6 +22,7 @@ from mtaq.telemetry.event_types import (
     MESSAGE_ACCEPTED,
     MESSAGE_DROPPED,
     MESSAGE_REFUSED,
+    REJECTED,
     SERVICE_STARTED,
     SESSION_CLOSED,
     SESSION_REFUSED,
@@ -66,6 +67,8 @@ class Tally:
         self._event_count += 1
         name = event.name
         if name in ATTEMPT_EVENTS:
+            if fields.get("reason") == REJECTED:
+                return
             detail = "first" if fields.get("attempt") == 1 else ""
             key = (name, fields.get("site") or "", fields.get("egress_source") or "", detail)
             count = 1

@@ -13,9 +13,12 @@ from mtaq.telemetry.events import Record
 from mtaq.telemetry.query import split_recipients
 from mtaq.telemetry.shape import Difference, diff_shapes
 from mtaq.telemetry.status_text import (
+    REJECTED_BY_SCRIPT,
     MessageStatus,
+    add_reason,
     build_customer_reply,
     event_time,
+    failure_cause,
     format_reply,
     format_timestamp,
     join_with_and,
@@ -80,13 +83,14 @@ def build_script_step(event: Record, inbound_record: Record | None, is_injected:
         if str(event.get("forward_path")).lower() not in map(str.lower, list_recipients(inbound_record)):
             original = _find_original_recipient(event, inbound_record)
             changed.insert(0, Difference("recipient", original, str(event.get("forward_path")), "changed"))
+    notes = event["shape"].get("notes", ())
     if started_ms.isdecimal() and finished_ms.isdecimal():
         at, text = (
             datetime.fromtimestamp(int(finished_ms) / 1000, UTC),
             f"Took {humanize_duration((int(finished_ms) - int(started_ms)) / 1000)}.",
         )
         title = "Processed by your script" if inbound_record is not None or is_injected else "Created by your script"
-    elif changed:
+    elif changed or notes:
         at, text, title = started_at, "", "Processed by your script"
     else:
         return None
@@ -102,6 +106,7 @@ def build_script_step(event: Record, inbound_record: Record | None, is_injected:
         if parts and event.get("imported"):
             title, author = "Changed before it was imported", "A script or an edit of the export"
         text = f"{text} {author} {join_with_and(parts) if parts else 'changed nothing'}.".strip()
+    text = " ".join([text, *(add_reason("Note", note) for note in notes)]).strip()
     return TraceStep(at, "script", title, text, changed=changed)
 
 
@@ -126,6 +131,8 @@ def _describe_change(change: Difference) -> str:
 def build_event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Sequence[Line]]) -> TraceStep:
     """Describe an attempt, or any other event after the message was queued."""
     at, name = event_time(event), str(event.get("event"))
+    if (decision_step := _build_decision_step(event)) is not None:
+        return decision_step
     if event.get("outcome") in TONES and "state" in event:
         attempt_number = event.get("attempt")
         transcript = event.get("dialogue") or transcripts.get((get_copy_id(event), attempt_number), ())
@@ -158,6 +165,23 @@ def build_event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Sequen
         )
     title = name.partition(".")[2].replace("_", " ").capitalize()
     return TraceStep(at, name, title, f"{_EVENT_DESCRIPTIONS.get(name, '')}{reason}".strip())
+
+
+def _build_decision_step(event: Record) -> TraceStep | None:
+    """Describe a script's decision, or an operator's about held mail; ``None`` for any other event."""
+    at, name, reason = event_time(event), str(event.get("event")), event.get("reason")
+    if failure_cause(event) == REJECTED_BY_SCRIPT:
+        return TraceStep(at, name, "Rejected", add_reason("No delivery was attempted", format_reply(event)), "lost")
+    if name == "message.discarded":
+        return TraceStep(at, name, "Discarded", add_reason("Your script discarded it", reason))
+    if name == "message.held":
+        return TraceStep(at, name, "Held", add_reason("Your script held it", reason), "held")
+    if name == "message.released":
+        operator = event.get("user") or "An operator"
+        return TraceStep(
+            at, name, "Reviewed", add_reason(f"{operator} {'rejected' if reason else 'released'} it", reason)
+        )
+    return None
 
 
 _STEP_TEXTS_BY_EVENT = {

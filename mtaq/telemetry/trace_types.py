@@ -41,7 +41,7 @@ class MessageTrace(NamedTuple):
     Attributes:
         message_id: Empty for a rejected message, and for one that was published without an ID.
         outcome: ``delivered``, ``deferred``, ``failed``, ``refused``, ``dropped``, ``purged``, ``consumed``,
-            ``unknown`` or ``waiting``.
+            ``discarded``, ``unknown`` or ``waiting``.
         headline: The delivery status in one sentence.
         answer: A non-technical explanation of the status, for the sender or recipient.
         steps: The steps in chronological order.

@@ -13,7 +13,7 @@ from mtaq.telemetry.status_text import shorten_subject
 from mtaq.telemetry.trace_types import MessageTrace, TraceStep
 
 _SYMBOLS = {"delivered": "✓", "deferred": "…", "waiting": "…"} | dict.fromkeys(
-    ("failed", "refused", "dropped", "purged"), "✗"
+    ("failed", "refused", "dropped", "purged", "discarded"), "✗"
 )
 _WIDTH = 110
 _INDENT_WIDTH = 14

@@ -7,6 +7,7 @@ from typing import Any
 
 from mtaq.console.problems import FieldError
 from mtaq.model.codec import STORED_PROPERTIES
+from mtaq.model.script_decision import RESERVED_PROPERTIES
 from mtaq.templating.render import list_attachment_keys
 
 _ROUTING_PROPERTIES = ("smarthost", "route", "ips", "security", "queues")
@@ -21,6 +22,7 @@ _RECORDED_PROPERTIES = (
     "report",
     "results",
     "seen",
+    *RESERVED_PROPERTIES,
 )
 PRIVILEGED_PROPERTIES = (*_ROUTING_PROPERTIES, *STORED_PROPERTIES, *_IDENTITY_PROPERTIES, *_RECORDED_PROPERTIES)
 

@@ -46,7 +46,7 @@ _LIST_SCRIPT_QUEUES_SQL = (
 )
 _LIST_IN_OUTBOX_SQL = (
     "SELECT id, recipient, sender FROM messages INDEXED BY waiting"
-    " WHERE state = 0 AND cause <> 'script' AND at < ?1 AND last < ?1 LIMIT ?2"
+    " WHERE state = 0 AND cause NOT IN ('script', 'release') AND at < ?1 AND last < ?1 LIMIT ?2"
 )
 _IS_AWAITING_SCRIPT_SQL = "SELECT 1 FROM messages WHERE id = ? AND cause = 'script'"
 

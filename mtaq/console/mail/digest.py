@@ -82,7 +82,7 @@ def build_digest(index: MailIndex, now: float) -> MailDigest:
     digest = MailDigest()
     rows = index.query(
         "SELECT name, cause, count(*), min(at), max(next_at) FROM messages LEFT JOIN sites ON sites.id = site"
-        " WHERE state = ? AND cause NOT IN ('script', 'queued') GROUP BY site, cause",
+        " WHERE state = ? AND cause NOT IN ('script', 'queued', 'release') GROUP BY site, cause",
         (WAITING,),
     )
     sites_by_domain = _find_sites_by_domain(index) if any(row[1] == "pause" for row in rows) else {}
@@ -99,7 +99,7 @@ def build_digest(index: MailIndex, now: float) -> MailDigest:
             digest.last_at[cause] = max(digest.last_at.get(cause, 0.0), last_at)
     rows = index.query(
         "SELECT cause, max(0, CAST((coalesce(next_at, ?1) - ?1) / 60 AS INTEGER)) AS minutes, count(*) FROM messages"
-        " WHERE state = 0 AND cause NOT IN ('script', 'queued') GROUP BY cause, minutes",
+        " WHERE state = 0 AND cause NOT IN ('script', 'queued', 'release') GROUP BY cause, minutes",
         (now,),
     )
     for cause, minutes, count in rows:

@@ -61,7 +61,7 @@ async def find_queued_message(state: ConsoleState, row: MessageRow) -> tuple[str
     require_broker(state)
     id, queues, status, recipient = row.id, state.settings.queues, row.status, row.recipient
     queues_to_search = [(queues.rabbitmq_outbox, True), (queues.rabbitmq_outbox, False)]
-    if status == "dead_letter":
+    if status in ("dead_letter", "awaiting_release"):
         queues_to_search = [(queues.rabbitmq_dead, False)]
     elif status == "awaiting_script":
         queues_to_search = [

@@ -19,7 +19,7 @@ from mtaq.console.stats import report_counts, site_hours
 from mtaq.storage.history.pending import SYNTHETIC_ID_PREFIX, is_injected_for_script, is_recovered_result
 from mtaq.telemetry.event_order import EVENT_STAGES, MAX_CLOCK_SKEW, MessageProgress, Stage
 from mtaq.telemetry.query import fold_case, split_recipients
-from mtaq.telemetry.status_text import failure_cause
+from mtaq.telemetry.status_text import REJECTED_BY_SCRIPT, failure_cause
 
 WAITING, DELIVERED, FAILED, REFUSED, CONSUMED, UNKNOWN = range(6)
 STATES = ("waiting", "delivered", "failed", "refused", "consumed", "unknown")
@@ -166,6 +166,9 @@ _DELIVERY_EVENTS = {
     "delivery.deferred": (WAITING, "retry"),
     "delivery.failed": (FAILED, ""),
     "delivery.parked": (WAITING, ""),
+    "message.discarded": (FAILED, "discarded"),
+    "message.held": (WAITING, "release"),
+    "message.released": (WAITING, "queued"),
 }
 _FEEDBACK_EVENTS = ("feedback.bounce", "feedback.complaint", "feedback.unsubscribe")
 _RETRY_EVENTS = ("delivery.deferred", "delivery.parked")
@@ -201,7 +204,9 @@ class Indexer:
                 received_rows[row["id"], row["recipient"]] = row
             elif event in _DELIVERY_EVENTS:
                 row = self._parse_event(record, *_DELIVERY_EVENTS[event])
-                if event != "delivery.parked":
+                if event.startswith("message."):
+                    row["answer"] = _truncate(record.get("reason"))
+                elif event != "delivery.parked" and row["cause"] != REJECTED_BY_SCRIPT:
                     failure_key = (row["site"], row["code"], row["enhanced"], row["answer"])
                     attempts.append(site_hours.CountedAttempt(row["last"], event[9:], *failure_key))
                 new_row = received_rows.get((row["id"], row["recipient"]))

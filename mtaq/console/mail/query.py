@@ -30,9 +30,13 @@ _SQL_BY_EVENT = {
     "feedback": "feedback IS NOT NULL",
     "injected": "owner IS NOT NULL",
     "deferred": f"{build_state_sql(WAITING)} AND cause = 'retry'",
-    "parked": f"{build_state_sql(WAITING)} AND cause NOT IN ('retry', 'script', 'queued')",
+    "parked": f"{build_state_sql(WAITING)} AND cause NOT IN ('retry', 'script', 'queued', 'release')",
+    "held": f"{build_state_sql(WAITING)} AND cause = 'release'",
     "cancelled": f"(cause = 'cancelled' OR (state = {WAITING} AND is_cancelled))",
-    **{cause: f"{build_state_sql(FAILED)} AND cause = '{cause}'" for cause in ("dropped", "dead", "purged")},
+    **{
+        cause: f"{build_state_sql(FAILED)} AND cause = '{cause}'"
+        for cause in ("dropped", "dead", "purged", "discarded")
+    },
 }
 _TEXT_COLUMNS = ("recipient", "sender", "answer", "host", "tags")
 #: SQLite takes seconds to plan an index lookup for each of several hundred compound alternatives.

@@ -12,7 +12,7 @@ from mtaq.console.schemas.common import Tone
 from mtaq.console.schemas.mail import MessageAction, MessageRow, Status
 from mtaq.storage.history.pending import SYNTHETIC_ID_PREFIX
 from mtaq.telemetry.event_types import CANCELLED, REPEATED
-from mtaq.telemetry.status_text import SUPPRESSED, MessageStatus, build_customer_reply
+from mtaq.telemetry.status_text import REJECTED_BY_SCRIPT, SUPPRESSED, MessageStatus, build_customer_reply
 
 
 class _StatusDisplay(NamedTuple):
@@ -28,6 +28,9 @@ _STATUS_DISPLAYS: dict[Status, _StatusDisplay] = {
     "queued": _StatusDisplay("Queued for delivery", "plain", "waiting"),
     "scheduled": _StatusDisplay("Scheduled", "plain", "held"),
     "held": _StatusDisplay("Held", "held", "held"),
+    "awaiting_release": _StatusDisplay("Held by your script", "held", "awaiting_release"),
+    "discarded": _StatusDisplay("Discarded by your script", "plain", "discarded"),
+    "rejected_by_script": _StatusDisplay("Rejected without a delivery attempt", "lost", REJECTED_BY_SCRIPT),
     "deferred": _StatusDisplay("Deferred", "later", "deferred"),
     "cancelling": _StatusDisplay("Cancelled, result pending", "held", "cancelling"),
     "delivered": _StatusDisplay("Accepted", "gone", "delivered"),
@@ -51,6 +54,9 @@ _STATUS_BY_CAUSE: dict[tuple[int, str], Status] = {
     (WAITING, "queued"): "queued",
     (WAITING, "scheduled"): "scheduled",
     (WAITING, "retry"): "deferred",
+    (WAITING, "release"): "awaiting_release",
+    (FAILED, "discarded"): "discarded",
+    (FAILED, REJECTED_BY_SCRIPT): "rejected_by_script",
     (FAILED, SUPPRESSED): "suppressed",
     (FAILED, REPEATED): "duplicate",
     (FAILED, "dropped"): "dropped",
@@ -146,6 +152,8 @@ def _describe_status(row: IndexRow, status: Status, next_at: datetime | None, no
             return f"{label} for {time_text}"
         case "held":
             return f"{label}: {_HOLD_LABELS.get(row['cause'], row['cause'])}{retry_text}"
+        case "awaiting_release" | "discarded" | "rejected_by_script" if row["answer"]:
+            return f"{label}: {row['answer']}"
         case "deferred" | "failed" | "rejected" | "dead_letter":
             reply = " ".join(str(row[name]) for name in ("code", "enhanced", "answer") if row[name])
             return f"{label}: {reply}{retry_text}"
@@ -154,8 +162,8 @@ def _describe_status(row: IndexRow, status: Status, next_at: datetime | None, no
 
 def _list_actions(row: IndexRow, status: Status, has_archive: bool, inbox: str | None) -> list[MessageAction]:
     has_id = row["copy_id"] or not row["id"].startswith(SYNTHETIC_ID_PREFIX)
-    has_result = status in ("delivered", "failed", "suppressed", "cancelled")
-    is_archived = has_archive and row["client"] and (has_result or status == "purged")
+    has_result = status in ("delivered", "failed", "suppressed", "cancelled", "rejected_by_script")
+    is_archived = has_archive and row["client"] and (has_result or status in ("purged", "discarded"))
     is_local = status == "awaiting_script" and not is_in_inbox(row["queue"], inbox)
     is_cancellable = row["state"] == WAITING and status != "cancelling" and not is_local
     applies_by_action: dict[MessageAction, object] = {

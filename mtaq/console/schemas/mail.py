@@ -12,7 +12,8 @@ from mtaq.console.schemas.rules import Effect
 
 Status = Literal[
     "awaiting_script", "queued", "scheduled", "held", "deferred", "cancelling", "delivered", "failed", "suppressed",
-    "duplicate", "dropped", "dead_letter", "cancelled", "purged", "rejected", "consumed", "unknown",
+    "duplicate", "dropped", "dead_letter", "cancelled", "purged", "rejected", "consumed", "unknown", "awaiting_release",
+    "discarded", "rejected_by_script",
 ]  # fmt: skip
 MessageAction = Literal["retry", "cancel", "resend", "suppress"]
 

@@ -19,8 +19,10 @@ SYNTHETIC_ID_PREFIX = "no-id-"
 #: A message that a script consumed this recently may still be on its way to a first delivery attempt.
 IN_FLIGHT_PERIOD = timedelta(minutes=30)
 
-_PENDING_EVENTS = frozenset({"message.injected", "delivery.deferred", "delivery.parked", "outbox.dead"})
-_FINAL_EVENTS = frozenset({"delivery.delivered", "delivery.failed", "message.purged", "message.missing"})
+_PENDING_EVENTS = frozenset({"message.injected", "delivery.deferred", "delivery.parked", "outbox.dead", "message.held"})
+_FINAL_EVENTS = frozenset(
+    {"delivery.delivered", "delivery.failed", "message.purged", "message.missing", "message.discarded"}
+)
 _KEPT_FIELDS = (
     "event", "message_id", "reverse_path", "forward_path", "tags", "subject", "header_id", "site", "mx_host", "peer_ip",
     "egress_source", "reply_code", "enhanced_code", "reply_text", "reason", "user", "copy_id",

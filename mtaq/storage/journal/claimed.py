@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import time
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import orjson
@@ -23,6 +23,7 @@ from mtaq.model.legacy_ids import legacy_result_recipient
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import load_outbox_json, parse_outbox_properties
 from mtaq.model.queue_message import QueueDelivery, is_outbox_subqueue
+from mtaq.model.script_decision import without_decision
 
 #: A result that was sent back to the outbox after this many rejections is going round in a loop.
 MAX_RETURNED_FAILURES: Final = 10
@@ -99,6 +100,8 @@ def read_delivery(delivery: QueueDelivery, outbox: str) -> ClaimedMessage:
     else:
         properties.pop("parent-copy-id", None)
     message = parse_outbox_properties(properties)
+    if message.decision is not None:  # a result that is sent again must not repeat the decision
+        message = replace(message, properties=without_decision(message.properties))
     if message.queues:
         validate_result_queues(message, outbox)
     if message.attempts:

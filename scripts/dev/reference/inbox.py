@@ -216,6 +216,15 @@ _REFUSED = (
     ),
 )
 
+ONCE_PER_MAIL = (
+    Property("mtaq:transaction-id", TEXT, "The ID of the mail, which the copies for all its recipients share."),
+    Property(
+        "mtaq:first",
+        BOOLEAN,
+        "True for one copy of the mail in each queue; see [once per mail](../guide/decisions.md#once-per-mail).",
+    ),
+)
+
 INBOX: tuple[Property, ...] = (
     Property("message-id", MESSAGE_ID, "`<server-id>.<time-ordered id>.<n>`, unique per recipient.", True),
     Property("recipient", TEXT, "The recipient; empty if the message was rejected before any RCPT.", True),
@@ -223,6 +232,7 @@ INBOX: tuple[Property, ...] = (
     *CONTENT,
     *STORED_HEADER,
     *_RECEIVED,
+    *ONCE_PER_MAIL,
     Property("extracted", OBJECT, "The parsed message; `smtp-parse` sets how much is parsed.", properties=EXTRACTED),
     Property("refused", OBJECT, "Details of the permanent rejection; only in `rabbitmq-refused`.", properties=_REFUSED),
 )

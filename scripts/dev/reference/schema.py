@@ -14,6 +14,7 @@ from typing import Any, Literal, get_args
 
 from mtaq.model.message import Body, Security
 from mtaq.model.outcome import ResultCode, State
+from mtaq.model.script_decision import Action
 from reference.dkim import DKIM_REQUEST, DKIM_RESULT
 from reference.forms import (
     ANY_TIME,
@@ -32,7 +33,7 @@ from reference.forms import (
     Property,
     string_enum,
 )
-from reference.inbox import CONTENT, DSN, EXTRACTED, INBOX, STORED_HEADER
+from reference.inbox import CONTENT, DSN, EXTRACTED, INBOX, ONCE_PER_MAIL, STORED_HEADER
 from reference.reports import REPORTS
 
 MessageKind = Literal["inbox", "outbox", "result", "report"]
@@ -196,6 +197,18 @@ _DELIVERY_OPTIONS = (
     Property(
         "idempotency-scope", TEXT, "Namespace of `idempotency-key`. mtaq sets one for each API token and SMTP user."
     ),
+    Property("mtaq:notes", TEXTS, "Lines to show in the trace; only the last ten, of up to 500 characters each."),
+)
+
+_DECISION = Property(
+    "mtaq:decision",
+    OBJECT,
+    "A script's [decision](../guide/decisions.md) not to deliver this copy. It is left out of the result.",
+    properties=(
+        Property("action", string_enum(get_args(Action)), "What to do with the copy.", required=True),
+        Property("reason", TEXT, "Shown in the trace and, for `reject`, in the result and the bounce."),
+        Property("status", TEXT, "The enhanced status code for `reject`; default: `5.7.1`."),
+    ),
 )
 
 _MANAGED_BY_MTAQ = (
@@ -256,7 +269,7 @@ _CONTENT = (
     Property("inlinecss", BOOLEAN, "Whether to inline the CSS of the HTML body."),
 )
 
-OUTBOX: tuple[Property, ...] = (*_DELIVERY_OPTIONS, DKIM_REQUEST, *_CONTENT, *_MANAGED_BY_MTAQ)
+OUTBOX: tuple[Property, ...] = (*_DELIVERY_OPTIONS, _DECISION, DKIM_REQUEST, *_CONTENT, *_MANAGED_BY_MTAQ)
 """A message to deliver."""
 
 RESULT: tuple[Property, ...] = (
@@ -264,6 +277,7 @@ RESULT: tuple[Property, ...] = (
     DKIM_RESULT,
     Property("copy-id", TEXT, "The unique ID of this copy of the message, which is the same in all its results."),
     Property("parent-copy-id", TEXT, "The ID of the copy that a script made this one from, or that a DSN reports on."),
+    *ONCE_PER_MAIL,
     *_MANAGED_BY_MTAQ[:-1],
     Property("results", OBJECTS | {"minItems": 1}, "One item per attempt, oldest first.", True, ATTEMPT),
     Property("extracted", OBJECT, "The parsed headers.", properties=EXTRACTED),

@@ -377,6 +377,20 @@ async def _idempotency_scope(directory: Path) -> None:
         assert len(scenario.sink.notes()) == 2
 
 
+@case("mtaq:decision.action", "mtaq:decision.reason", "mtaq:decision.status", "mtaq:notes")
+async def _decision(directory: Path) -> None:
+    async with harness(directory) as scenario:
+        decision = {"action": "reject", "reason": "No such user", "status": "5.1.1"}
+        result = await scenario.outcome("failure", **{"mtaq:decision": decision, "mtaq:notes": ["checked"]})
+        assert (result["status"], result["description"], result["category"]) == ("5.1.1", "No such user", "policy")
+        published = scenario.delivery.queues.stored["failure"][0].json
+        assert ("mtaq:decision" in published, published["mtaq:notes"], scenario.sink.notes()) == (
+            False,
+            ["checked"],
+            [],
+        )
+
+
 def signature_tags(content: bytes, name: bytes) -> list[dict[str, str]]:
     """Return the tags of each header called *name*."""
     unfolded = content.partition(b"\r\n\r\n")[0].replace(b"\r\n ", b" ").replace(b"\r\n\t", b" ")

@@ -96,6 +96,7 @@ FULL_OUTBOX: dict[str, Any] = {
     "queues": {"results": "mine", "success": None, "dsn": "outbox"},
     "idempotency-key": "invoice 4711",
     "idempotency-scope": "shop",
+    "mtaq:notes": ["checked"],
     "headers": {"remove": "X-A", "replace": {"X-B": "b"}, "prepend": {"X-C": ["c", "d"]}, "append": {"X-E": "e"}},
     "keepmime": True,
     "body": "8bitmime",
@@ -160,7 +161,7 @@ def undescribed(rows: tuple[Property, ...], message: dict[str, Any], at: str = "
 
 
 def test_message_with_every_property_is_valid_and_round_trips() -> None:
-    assert {row.name for row in OUTBOX} <= {*FULL_OUTBOX, *CONTENT_PROPERTIES, *STORED_PROPERTIES}
+    assert {row.name for row in OUTBOX} <= {*FULL_OUTBOX, "mtaq:decision", *CONTENT_PROPERTIES, *STORED_PROPERTIES}
     assert problems("outbox", FULL_OUTBOX) == []
     message = decode_outbox(json.dumps(FULL_OUTBOX).encode())
     again = json.loads(encode_outbox(message, {"seen": "2026-03-01 12:00:00"}))

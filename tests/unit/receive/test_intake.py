@@ -203,6 +203,26 @@ async def test_oversized_rejected_mail_is_saved_without_content() -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.parametrize("local", [None, "local"])
+@pytest.mark.parametrize("local_address", [GRACE, Address("archive", "example.org")])
+async def test_each_queue_gets_one_first_copy(local: str | None, local_address: Address) -> None:
+    broker, state = ManualBroker(), State()
+    state.local.add(local_address)
+    subject = Intake(
+        IntakeOptions(inbox="inbox", local=local, server_id="test", broker_max_bytes=None), broker=broker,
+        state=state, rejected_mail=no_evidence(broker), events=event_log()[0], clock=lambda: NOW,
+    )  # fmt: skip
+    mail = transaction(GRACE, Address("joan", "example.net"))
+    task = asyncio.create_task(subject.accept(mail, CONTENT, facts(policy(smtp_archive="archive@example.org"))))
+    await turns()
+    copies = [(queue, orjson.loads(queue_message.body)) for queue, queue_message, _ in broker.waiting]
+    task.cancel()
+    first = [(queue, copy["recipient"]) for queue, copy in copies if copy["mtaq:first"]]
+    assert sorted(queue for queue, _ in first) == ["inbox", *([local] if local else [])]
+    assert ("inbox", "archive@example.org") not in first
+    assert (len(copies), len({copy["mtaq:transaction-id"] for _, copy in copies})) == (3, 1)
+
+
 def listed(*forward_paths: Address, smtputf8: bool = False) -> tuple[str, ...]:
     """Return the lines of the final reply."""
     mail_transaction = transaction(*forward_paths)

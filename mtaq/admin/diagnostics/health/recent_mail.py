@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from mtaq.storage.history.directory import is_synced
 from mtaq.storage.history.files import get_process_name, is_copy, list_history_files, parse_line
 from mtaq.telemetry.events import Record
+from mtaq.telemetry.status_text import REJECTED_BY_SCRIPT, failure_cause
 
 #: How much is read for each process: a few hundred events.
 TAIL_BYTES = 256 << 10
@@ -25,7 +26,7 @@ _MAX_REPLY_CHARS = 200
 
 _OUTCOMES = {"delivery.delivered": "delivered", "delivery.deferred": "deferred", "delivery.failed": "failed"}
 #: Events after which a message is no longer queued, although it has had no further attempt.
-_REMOVAL_EVENTS = frozenset({"outbox.dead", "message.purged", "message.missing"})
+_REMOVAL_EVENTS = frozenset({"outbox.dead", "message.purged", "message.missing", "message.discarded", "message.held"})
 
 
 class Attempt(NamedTuple):
@@ -150,7 +151,8 @@ def _parse_event(record: Record) -> Attempt | Arrival | None:
             id=record.get("message_id", ""),
             is_transaction=name == "message.accepted",
         )
-    outcome = "removed" if name in _REMOVAL_EVENTS else _OUTCOMES.get(name)
+    is_removed = name in _REMOVAL_EVENTS or failure_cause(record) == REJECTED_BY_SCRIPT
+    outcome = "removed" if is_removed else _OUTCOMES.get(name)
     if outcome is None:
         return None
     at = _to_unix_time(record["at"])
