@@ -50,8 +50,18 @@ def _check(args: argparse.Namespace) -> int:
     signing_warning = _check_tls_report_signing(settings)
     if signing_warning is not None:
         print(f"warning: rabbitmq-tls-reports: reports are not sent, since {signing_warning}", file=sys.stderr)
+    _warn_about_chains(settings)
     print("the configuration is valid")
     return exits.OK
+
+
+def _warn_about_chains(settings: Settings) -> None:
+    from mtaq.admin.diagnostics import certificates  # slow to import
+
+    for certificate in certificates.read_certificates(settings):
+        if certificate.missing_issuer:
+            problem = certificates.describe_missing_issuer(certificate)
+            print(f"warning: {problem}. {certificates.CHAIN_FIX}", file=sys.stderr)
 
 
 def _check_tls_report_signing(settings: Settings) -> str | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-from mtaq.admin.diagnostics.certificates import EXPIRY_WARNING
+from mtaq.admin.diagnostics.certificates import CHAIN_FIX, EXPIRY_WARNING, describe_missing_issuer
 from mtaq.admin.diagnostics.finding import ERROR, WARNING
 from mtaq.admin.diagnostics.health import backlog, delivery, outages, scripts, source_ips
 from mtaq.admin.diagnostics.health.observation import Disk, Observation
@@ -54,6 +54,16 @@ def check_expiry(observation: Observation) -> Iterator[Problem]:
             )  # fmt: skip
 
 
+def check_chains(observation: Observation) -> Iterator[Problem]:
+    """Report missing intermediate certificates. A private CA may have none, so that is left to ``mtaq doctor``."""
+    for certificate in observation.certificates:
+        if certificate.missing_issuer and certificate.is_public:
+            yield Problem(
+                rule=f"chain {certificate.path}", severity=WARNING, title="A certificate chain is incomplete",
+                text=f"{describe_missing_issuer(certificate)}.", fix=CHAIN_FIX,
+            )  # fmt: skip
+
+
 CHECKS: tuple[Callable[[Observation], Iterator[Problem]], ...] = (
     check_disks,
     outages.check_broker,
@@ -70,6 +80,7 @@ CHECKS: tuple[Callable[[Observation], Iterator[Problem]], ...] = (
     backlog.check_flood_throttles,
     backlog.check_unread_queues,
     check_expiry,
+    check_chains,
     outages.check_recent_failures,
 )
 """The health checks, ordered so that causes precede consequences: the first error is the dashboard's headline."""
