@@ -6,6 +6,8 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 
+from aiosmtplib import SMTPResponseException
+
 from mtaq.admin.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.admin.diagnostics.smtp import ProbeFailed, probe_smtp
 from mtaq.config import DeliveryTimeouts, Settings
@@ -25,6 +27,7 @@ from mtaq.rules.types.route import DEFAULT_ROUTE, RouteRule, default_route
 ROUTE_RULE_TYPES = ("routes",)
 
 _LMTP_TIMEOUT_S = 10.0
+_IMPLICIT_TLS_TIMEOUT_S = 5.0
 
 _MICROSOFT_OAUTH2_FIX = (
     "grant the application SMTP.SendAsApp, run New-ServicePrincipal and Add-MailboxPermission, and enable SMTP AUTH "
@@ -117,8 +120,26 @@ async def _check_host(
             return Finding(ERROR, text, f"{_suggest_login_fix(rule)}; then retry deferred mail: mtaq flush --all")
         if failure.step == "STARTTLS" and security == "opportunistic":
             return Finding(WARNING, f"{text}; mail will be sent unencrypted")
+        if failure.step == "connection" and await _expects_implicit_tls(settings, address, failure):
+            ports = ",".join(map(str, (*settings.deliver.delivery_secure_port, address.port or 25)))
+            return Finding(ERROR, f"{label}: the server expects implicit TLS", f"set delivery-secure-port: {ports}")
         return Finding(ERROR, text, _suggest_settings_fix(rule, "smarthost, smarthost-port and smarthost-security"))
     return Finding(OK, f"{label}: {summary}")
+
+
+async def _expects_implicit_tls(settings: Settings, address: SmarthostAddress, failure: ProbeFailed) -> bool:
+    """Return whether a server that sent no greeting sends one over TLS. No credentials are used."""
+    has_replied = isinstance(failure.__cause__, SMTPResponseException)
+    if has_replied or address.port in settings.deliver.delivery_secure_port:
+        return False
+    try:
+        async with asyncio.timeout(_IMPLICIT_TLS_TIMEOUT_S):
+            await probe_smtp(
+                settings, address.host, address.port or 25, implicit_tls=True, security="required", credentials=None
+            )
+    except (ProbeFailed, TimeoutError):
+        return False
+    return True
 
 
 def _suggest_login_fix(rule: RouteRule) -> str:

@@ -68,6 +68,16 @@ async def test_doctor_reports_wrong_smarthost_password_or_untrusted_certificate(
     assert password not in finding.text
 
 
+async def test_doctor_recognizes_smarthost_that_expects_implicit_tls(relay: Relay, monkeypatch) -> None:
+    monkeypatch.setattr("mtaq.admin.diagnostics.smtp._TIMEOUT_S", 3.0)
+    [port] = settings_of(relay).listen.smtp_secure_port
+    finding = await anext(check_routes(settings_of(relay, f"--smarthost=127.0.0.1:{port}"), {}))
+    assert finding.severity is ERROR
+    assert finding.fix.endswith(f"delivery-secure-port: 465,{port}")
+    finding = await anext(check_routes(settings_of(relay, f"--smarthost=127.0.0.1:{free_port()}"), {}))
+    assert "delivery-secure-port" not in finding.fix
+
+
 MTAQ_QUEUE_ARGUMENTS = {"x-delivery-limit": 1_000_000, "x-overflow": "reject-publish"}
 
 

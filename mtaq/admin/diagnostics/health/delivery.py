@@ -131,6 +131,12 @@ def _build_problem(
     title, fix = _describe_cause(cause, observation, site, len(sites), affects_all_sites=since is not None)
     if cause == "auth" and "OAuth2 token" in stuck_attempts[0].reply:
         title, fix = "No OAuth2 token can be obtained", TOKEN_FIX
+    elif _is_silent_smarthost(observation, stuck_attempts[0]):
+        title = f"The smarthost {stuck_attempts[0].site.partition(',')[0]} sends no greeting"
+        fix = (
+            "If it expects implicit TLS, add its port to delivery-secure-port; `mtaq doctor` tests that. Then retry "
+            "with `mtaq flush --all`."
+        )
     count_text = f"{'At least ' if observation.mail.attempts_since else ''}{count_messages(len(stuck_attempts))}"
     waiting_text = "waiting" if since is None else "waiting, and nothing has been delivered since"
     return Problem(
@@ -138,6 +144,11 @@ def _build_problem(
         text=f"{count_text} {waiting_text}. Last error: “{stuck_attempts[0].reply}”.", fix=fix,
         messages=len(stuck_attempts), since=since, site=site,
     )  # fmt: skip
+
+
+def _is_silent_smarthost(observation: Observation, attempt: Attempt) -> bool:
+    has_reply_code = attempt.reply[:3].isdecimal()
+    return attempt.state == "intro" and not has_reply_code and _is_smarthost(observation, attempt.site)
 
 
 def _describe_cause(

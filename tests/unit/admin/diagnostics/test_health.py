@@ -105,6 +105,18 @@ def test_unreachable_smarthost_is_an_error_at_once(harness: Harness) -> None:
     assert "25" not in problem.fix
 
 
+@pytest.mark.parametrize(
+    ("site", "fields", "suspects_tls"),
+    [("smarthost.test", {}, True), ("smarthost.test", {"reply_code": 554}, False), ("mx.a.test", {}, False)],
+)
+def test_smarthost_without_greeting_may_expect_implicit_tls(harness: Harness, site, fields, suspects_tls) -> None:
+    options = [f"--rabbitmq-address=embedded://{harness.directory}", "--smarthost=smarthost.test"]
+    harness.seen.settings = load(path=None, environ={}, overrides=options)
+    harness.defer("intro", 60, site=site, **fields)
+    [problem] = harness.problems()
+    assert ("delivery-secure-port" in problem.fix, "blocklist" in problem.fix) == (suspects_tls, not suspects_tls)
+
+
 def test_mistyped_domain_is_not_reported_as_outage(harness: Harness) -> None:
     harness.defer("connect", 900, domain="typo.test", message_id="typo")
     harness.record("delivery.delivered", 600)
