@@ -20,6 +20,7 @@ from mtaq.admin.diagnostics.health.assessment import assess, describe_disk
 from mtaq.admin.diagnostics.health.observation import Observation, observe
 from mtaq.admin.diagnostics.host import check_clock, check_instance
 from mtaq.admin.diagnostics.outbound import check_outbound
+from mtaq.admin.diagnostics.postgresql import check_connection_limit
 from mtaq.admin.diagnostics.resolver import check_resolver
 from mtaq.admin.diagnostics.routes import ROUTE_RULE_TYPES, check_routes
 from mtaq.admin.diagnostics.smtp import check_ports
@@ -76,7 +77,7 @@ async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
         "setup": _check_setup(settings),
         "instance": check_instance(settings),
         "broker": check_broker(settings),
-        "cluster": check_peers(settings),
+        "cluster": _check_cluster(settings),
         "dns": check_resolver(settings),
         "names": _check_reverse_dns(settings),
         "ports": check_ports(settings),
@@ -98,7 +99,9 @@ def _add_health_findings(findings: dict[str, list[Finding]], observation: Observ
     findings["mail flow"] = [] if problems else [Finding(OK, "no problems found")]
     if "away broker" in triggered_rules:
         findings["broker"] = []
-    certificate_rules = {f"end {certificate.path}" for certificate in observation.certificates}
+    certificate_rules = {
+        f"{check} {certificate.path}" for certificate in observation.certificates for check in ("end", "chain")
+    }
     for problem in problems:
         if problem.rule in certificate_rules:  # the certificate check reports the same
             continue
@@ -114,6 +117,13 @@ async def _check_setup(settings: Settings) -> AsyncIterator[Finding]:
         yield finding
     for warning in settings.warnings:
         yield Finding(WARNING, warning)
+
+
+async def _check_cluster(settings: Settings) -> AsyncIterator[Finding]:
+    async for finding in check_peers(settings):
+        yield finding
+    async for finding in check_connection_limit(settings):
+        yield finding
 
 
 async def _check_reverse_dns(settings: Settings) -> AsyncIterator[Finding]:

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 TIMEOUT_S = 5
 RECONNECT_INTERVAL_S = 1.0
 MAX_CONNECTIONS = 3
+#: A connection that is unused for this long is closed, unless it is the most recently used one.
+MAX_IDLE_S = 30.0
 #: While statements keep timing out, as on a locked table, the pause before reconnecting doubles up to this.
 MAX_BACKOFF_S = 16.0
 
@@ -39,11 +41,20 @@ _UNDEFINED_TABLE, _UNDEFINED_FUNCTION, _READ_ONLY = "42P01", "42883", "25006"
 _CANCEL_TIMEOUT_S = 1.0
 _BACKOFF_RESET_S = 60.0
 _TIMEOUT_REASON = "a statement timed out: the server is unreachable or overloaded, or a table is locked"
+_find_connection_limit = re.compile("too many (?:clients|connections)|connection slots are|no more connections").search
 _parse_create = re.compile(r"CREATE [A-Z ]*?(?:IF NOT EXISTS|FUNCTION) (\w+)").match
 
 
 class DatabaseUnavailable(MtaqError):
     """A statement failed or timed out. If the connection broke, it may still have been committed."""
+
+
+def is_connection_limit(reason: str) -> bool:
+    """Return whether an error says that the server, user, database or pooler allows no more connections.
+
+    The driver gives no SQLSTATE for a failed connection, so this works only if the server's messages are in English.
+    """
+    return _find_connection_limit(reason) is not None
 
 
 def parse_postgresql_address(address: str) -> dict[str, Any]:
@@ -91,7 +102,8 @@ class SharedDatabase:
         self._events = events
         self._schema_statements: list[str] = []
         self._applied_statement_count = 0
-        self._idle_connections: list[AsyncConnection[Any]] = []
+        self._idle_connections: list[tuple[AsyncConnection[Any], float]] = []  # with the loop time of their last use
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
         self._outage_reason: str | None = None
         self._tasks = BackgroundTasks(events)
@@ -195,7 +207,7 @@ class SharedDatabase:
     def _take_idle_connection(self) -> AsyncConnection[Any] | None:
         """Return an idle connection, discarding those that the server closed, for example by restarting."""
         while self._idle_connections:
-            connection = self._idle_connections.pop()
+            connection, _ = self._idle_connections.pop()
             poller = select.poll()
             poller.register(connection.fileno(), select.POLLIN)
             if not poller.poll(0):
@@ -210,9 +222,20 @@ class SharedDatabase:
     def _release(self, connection: AsyncConnection[Any], *, is_reusable: bool) -> None:
         is_idle = connection.pgconn.transaction_status == self._driver.pq.TransactionStatus.IDLE
         if is_reusable and is_idle and self.is_available:
-            self._idle_connections.append(connection)
+            self._idle_connections.append((connection, asyncio.get_running_loop().time()))
+            if self._idle_timer is None:
+                self._close_unused()
         else:
             connection.pgconn.finish()
+
+    def _close_unused(self) -> None:
+        """Close the connections that only a burst needed, and schedule the next check."""
+        loop, idle_connections, self._idle_timer = asyncio.get_running_loop(), self._idle_connections, None
+        while len(idle_connections) > 1:
+            if (closes_at := idle_connections[0][1] + MAX_IDLE_S) > loop.time():
+                self._idle_timer = loop.call_at(closes_at, self._close_unused)
+                return
+            idle_connections.pop(0)[0].pgconn.finish()
 
     async def _apply_schema(self, connection: AsyncConnection[Any]) -> None:
         """Run the new DDL statements. Each gets its own transaction, to avoid deadlocks with other processes."""
@@ -271,7 +294,7 @@ class SharedDatabase:
 
     def _close_idle(self) -> None:
         while self._idle_connections:
-            self._idle_connections.pop().pgconn.finish()
+            self._idle_connections.pop()[0].pgconn.finish()
 
 
 def _count_cancellations() -> int:

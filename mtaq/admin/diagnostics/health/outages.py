@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from mtaq.admin.diagnostics.finding import ERROR, WARNING
 from mtaq.admin.diagnostics.health.observation import Observation
 from mtaq.admin.diagnostics.health.problem import Problem, as_sentence
+from mtaq.admin.diagnostics.postgresql import CONNECTION_LIMIT_FIX
 from mtaq.broker.setup import is_embedded
 from mtaq.model.queue_message import STALLED, WAITING_FOR_DATABASE
+from mtaq.storage.postgresql.database import is_connection_limit
 
 _ROLE_NAMES = {"receive": "SMTP server worker", "deliver": "Delivery worker"}
 _BROKER_STATES = {"blocked": "is blocking publishers", "silent": "is not confirming messages"}
@@ -102,24 +105,32 @@ def check_storage(observation: Observation) -> Iterator[Problem]:
             severity, effect = ERROR, "Workers cannot start until they have loaded the rules."
         else:
             severity, effect = WARNING, "Running workers keep the rules that they last loaded."
-        yield Problem(
+        problem = Problem(
             rule="away state.lost", severity=severity, title="The rule database is unavailable",
             text=f"{effect} {reason}".strip(),
             fix="Check the database in database-address.",
             since=None if database_incident is None else database_incident.since,
         )  # fmt: skip
+        yield _name_connection_limit(problem)
     elif (cluster_incident := observation.processes.latest("cluster.lost")) is not None:
-        yield Problem(
+        problem = Problem(
             rule="away cluster.lost", severity=WARNING, title="PostgreSQL is unavailable",
             text=f"Mail with an idempotency key waits. {as_sentence(cluster_incident.reason)}",
             fix="Check that database-address leads to the primary.", since=cluster_incident.since,
         )  # fmt: skip
+        yield _name_connection_limit(problem)
     if observation.store_error:
         yield Problem(
             rule="away store.lost", severity=ERROR, title="The message store is unavailable",
             text=f"Mail that needs it is neither accepted nor delivered. {as_sentence(observation.store_error)}",
             fix="Check that storage-address is mounted or reachable, and writable. Queued mail is retried by itself.",
         )  # fmt: skip
+
+
+def _name_connection_limit(outage: Problem) -> Problem:
+    if not is_connection_limit(outage.text):
+        return outage
+    return replace(outage, title="PostgreSQL allows no more connections", fix=CONNECTION_LIMIT_FIX)
 
 
 def check_tokens(observation: Observation) -> Iterator[Problem]:

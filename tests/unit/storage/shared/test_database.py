@@ -61,6 +61,18 @@ async def test_hung_statement_times_out_and_the_pool_recovers(database):
     assert await database.query("SELECT * FROM mtaq_example") == [(1,)]
 
 
+async def test_connections_of_a_burst_are_closed_except_one(database, monkeypatch):
+    monkeypatch.setattr("mtaq.storage.postgresql.database.MAX_IDLE_S", 0.2)
+    async with database.transaction() as first, database.transaction() as second, database.transaction() as third:
+        connections = first, second, third
+
+    async def has_closed_two():
+        return sum(connection.closed for connection in connections) == 2
+
+    await until(has_closed_two)
+    assert await database.query("SELECT pg_backend_pid()") == [(first.info.backend_pid,)]
+
+
 async def test_connection_that_was_closed_while_idle_is_replaced(database, postgresql):
     ((backend,),) = await database.query("SELECT pg_backend_pid()")
     administrator = SharedDatabase(postgresql.address("postgres"))
