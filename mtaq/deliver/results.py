@@ -99,7 +99,7 @@ class ResultPublisher:
         if isinstance(outcome, Deferred):
             unpublished.append(await self._publish_retry(claimed_message, outcome))
         if outcome.dsn is not None:
-            unpublished.append(await self._publish_dsn(claimed_message, outcome, outcome.dsn))
+            unpublished.append(await self.publish_dsn(claimed_message, outcome, outcome.dsn))
         if isinstance(outcome, Failed) and is_undeliverable_bounce(claimed_message.message, outcome):
             dead_bounce = build_dead_bounce(claimed_message)
             reason = f"{UNDELIVERABLE_BOUNCE_PREFIX} {outcome.result['description']}"
@@ -177,7 +177,7 @@ class ResultPublisher:
         reason = f"deferred, but the delay queue rejected it: {rejection}"
         return await self._dead_letter_follow_up(claimed_message, retry, reason)
 
-    async def _publish_dsn(
+    async def publish_dsn(
         self, claimed_message: ClaimedMessage, outcome: AttemptOutcome, fields: DsnFields
     ) -> str | None:
         """Publish the DSN; return the reason if it could be neither published nor dead-lettered."""

@@ -56,11 +56,17 @@ def _is_inbox_group(group: list[Record]) -> bool:
     return all(map(is_inbox_event, group))
 
 
+def is_dead_letter_bounce(event: Mapping[str, Any]) -> bool:
+    """Return whether an event says that a dead letter has expired and bounced."""
+    return event.get("event") == "message.returned" and event.get("reason") == "dead"
+
+
 def is_inbox_event(event: Record) -> bool:
     """Return whether an event concerns a received message, rather than one of the copies that a script made."""
     name, message_id = event.get("event"), event.get("message_id")
     if event.get("copy_id"):
-        return name in ("message.cancelled", "message.consumed") and event["copy_id"] == message_id
+        may_precede_script = name in ("message.cancelled", "message.consumed") or is_dead_letter_bounce(event)
+        return may_precede_script and event["copy_id"] == message_id
     if name == "message.injected":  # an ID that the application chose may belong to several messages
         return parse_id_time(str(message_id)) is not None
     return "attempt" not in event and name != "delivery.parked"

@@ -9,7 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from mtaq.telemetry.copy_events import choose_reported_copies, get_copy_id, group_by_copy, is_inbox_event
+from mtaq.telemetry.copy_events import (
+    choose_reported_copies,
+    get_copy_id,
+    group_by_copy,
+    is_dead_letter_bounce,
+    is_inbox_event,
+)
 from mtaq.telemetry.event_order import order_message_events
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.status_text import (
@@ -209,6 +215,8 @@ def _find_deciding_event(events: Sequence[Record]) -> Record | None:
             last_event = last_event or event
         elif name in NOTE_OUTCOMES or name in ("outbox.dead", "message.cancelled", "message.held", "message.released"):
             last_event = last_event if is_finished or previous_name == "message.purged" else event
+        elif is_dead_letter_bounce(event):
+            last_event = last_event if is_finished else event
         elif name == "delivery.duplicate":  # it lacks the details, so it decides only if the result was not recorded
             last_event = event if not is_finished and event.get("outcome") in _FINAL_OUTCOMES else last_event
         elif event.get("outcome") in TONES or name == "delivery.parked":

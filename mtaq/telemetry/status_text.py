@@ -92,6 +92,8 @@ def build_headline(trace: MessageTrace, last_event: Record | None) -> str:
     if last_event.get("event") == "delivery.parked":
         label = "Scheduled for" if last_event.get("reason") == "scheduled" else "Held until"
         return f"{label} {format_timestamp(last_event.get('next_attempt_at'))}."
+    if last_event.get("event") == "message.returned":
+        return "Could not be processed in time. The sender got a bounce, and the dead letter is kept."
     if last_event.get("event") == "outbox.dead":
         return (
             f"Could not be processed and was moved to the queue {last_event.get('queue')}: {last_event.get('reason')}."
@@ -150,6 +152,7 @@ def get_message_status(trace: MessageTrace, last_event: Record | None) -> Messag
     outcomes = {
         "delivery.parked": hold_label,
         "outbox.dead": "dead",
+        "message.returned": "dead",
         "message.cancelled": "cancelling",
         "message.held": "awaiting_release",
     }

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from mtaq.model.times import humanize_duration
-from mtaq.telemetry.copy_events import get_copy_id
+from mtaq.telemetry.copy_events import get_copy_id, is_dead_letter_bounce
 from mtaq.telemetry.event_types import EVENTS
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.query import split_recipients
@@ -156,6 +156,8 @@ def build_event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Sequen
     reason = f" {event['reason']}." if event.get("reason") else ""
     if name == "outbox.dead":
         return TraceStep(at, name, "Dead", f"Moved to the dead-letter queue.{reason}")
+    if is_dead_letter_bounce(event):
+        return TraceStep(at, name, "DSN sent to the sender", "The message expired in the dead-letter queue.")
     if name == "message.returned":
         return TraceStep(
             at,

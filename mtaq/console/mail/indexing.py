@@ -17,7 +17,9 @@ from typing import Any
 
 from mtaq.console.stats import report_counts, site_hours
 from mtaq.storage.history.pending import SYNTHETIC_ID_PREFIX, is_injected_for_script, is_recovered_result
+from mtaq.telemetry.copy_events import is_dead_letter_bounce
 from mtaq.telemetry.event_order import EVENT_STAGES, MAX_CLOCK_SKEW, MessageProgress, Stage
+from mtaq.telemetry.message_trace import get_transaction_id
 from mtaq.telemetry.query import fold_case, split_recipients
 from mtaq.telemetry.status_text import REJECTED_BY_SCRIPT, failure_cause
 
@@ -223,6 +225,9 @@ class Indexer:
                 report_rows += report_counts.rows_from_event(record)
             elif event in _FEEDBACK_EVENTS or event == "report.linked":
                 changes.append((record, self._parse_event(record, DELIVERED, "")))
+            elif is_dead_letter_bounce(record):  # it comes days after the message's other events
+                link = {**record, "original_id": get_transaction_id(str(record.get("message_id")))}
+                changes.append((link, self._parse_event(record, FAILED, "dead")))
             elif event == "outbox.dead":
                 changes.append(
                     (record, self._parse_event({**record, "reply_text": record.get("reason")}, FAILED, "dead"))
@@ -246,7 +251,7 @@ class Indexer:
 
     def _apply_change(self, record: Record, row: Row) -> None:
         event = record["event"]
-        if event in _FEEDBACK_EVENTS or event == "report.linked":
+        if event in _FEEDBACK_EVENTS or event in ("report.linked", "message.returned"):
             self._apply_feedback(record, row)
             return
         if row["copy_id"]:
