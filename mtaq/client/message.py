@@ -1,32 +1,23 @@
 """A consumed message as a script sees it: a mapping of JSON properties, plus typed accessors.
 
-Failure handling is in ``mtaq.client.consumption``.
+Reading and editing the mail is in ``mtaq.client.editing``, and failure handling in ``mtaq.client.consumption``.
 """
 
 from __future__ import annotations
 
 import asyncio
-import email
 import time
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from datetime import timedelta
-from email.message import EmailMessage
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from mtaq.client.decisions import build_bcc_copy, build_decided_copy
+from mtaq.client.editing import EditableMessage, overridable_property
 from mtaq.client.encoding import correlation_id, encode_json, resolve_priority, to_seconds
 from mtaq.client.forwarding import Publication
 from mtaq.model.amqp_headers import FORWARD, ORIGIN_HEADER, REDELIVERED_HEADER, SCRIPT_HEADER, TRIES_HEADER
-from mtaq.model.codec import (
-    CONTENT_PROPERTIES,
-    STORED_PROPERTIES,
-    decode_content,
-    encode_content,
-    get_stored_header,
-    is_stored,
-)
 from mtaq.model.coercion import coerce_address
 from mtaq.model.copies import (
     COPIED_STEP,
@@ -35,6 +26,7 @@ from mtaq.model.copies import (
     derive_copy_id,
     format_amqp_id,
     identify,
+    update_amqp_id,
 )
 from mtaq.model.errors import BadMessage
 from mtaq.model.legacy_ids import legacy_script_copy_id, needs_legacy_copy_ids
@@ -52,13 +44,7 @@ from mtaq.model.script_decision import (
     read_transaction_id,
     to_single_line,
 )
-from mtaq.model.stored_key import StoredKey, parse_key
-from mtaq.protocols.mime.policy import SMTP_POLICY
 from mtaq.protocols.smtp.grammar import parse_mailbox
-from mtaq.storage.content.store import MessageStore
-
-if TYPE_CHECKING:
-    from mtaq.protocols.mime.body import Attachment, Body
 
 _UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 
@@ -73,18 +59,13 @@ class _CompletedAwaitable:
         yield from ()
 
 
-class Message(MutableMapping[str, Any]):
+class Message(EditableMessage):
     """A consumed message: a mutable mapping of its JSON properties.
 
     ``async with message:`` acknowledges it when the block ends. If the block raises, the message is retried, and
     dead-lettered after the last try (see ``Queues.consume``). Use ``ack`` and ``requeue`` for manual control; only the
     first such call has an effect.
-
-    ``text``, ``html``, ``attachments`` and ``reply_text`` raise the same exceptions as ``content``.
     """
-
-    #: The decoded content, and the values of the properties that it came from.
-    _decoded: tuple[list[Any], Body] | None = None
 
     def __init__(self, consumed: QueueDelivery, properties: dict[str, Any], failed: FailureHandler) -> None:
         self.consumed = consumed
@@ -106,22 +87,8 @@ class Message(MutableMapping[str, Any]):
         self.on_forward: Callable[[QueueDelivery, Sequence[Publication]], None] | None = None
         self.was_processed = False  #: already processed by this script in a batch that failed
         self._received_ms = int(time.time() * 1000)
-        self.store: MessageStore | None = None  #: holds content that is not inline in the JSON
-
-    def __getitem__(self, name: str) -> Any:
-        return self._properties[name]
-
-    def __setitem__(self, name: str, value: Any) -> None:
-        self._properties[name] = value
-
-    def __delitem__(self, name: str) -> None:
-        del self._properties[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._properties)
-
-    def __len__(self) -> int:
-        return len(self._properties)
+        self.store = None
+        self._checks_attributes = True
 
     def __repr__(self) -> str:
         return f"<Message {self.get('message-id', '')} for {self.recipient} from queue {self.queue}>"
@@ -131,123 +98,15 @@ class Message(MutableMapping[str, Any]):
         """The ID of this copy. It is the parent ID of every copy that the script publishes from it."""
         return self._identity.id if self.consumed.type != RESULT_TYPE else self._identity.parent_id
 
-    @property
+    @overridable_property
     def transaction_id(self) -> str:
         """The ID of the mail, which the copies for all its recipients share."""
-        return read_transaction_id(self._properties) or self.copy_id
+        return read_transaction_id(self._json) or self.copy_id
 
-    @property
+    @overridable_property
     def is_first(self) -> bool:
         """Whether this is the mail's first copy in its queue. It stays true when the message is retried."""
-        return is_first_copy(self._properties)
-
-    @property
-    def envelope(self) -> str:
-        """The envelope sender; empty for the null sender."""
-        return str(self.get("envelope") or "")
-
-    @property
-    def recipient(self) -> str:
-        """The envelope recipient."""
-        return str(self.get("recipient") or "")
-
-    @property
-    def content(self) -> bytes:
-        """The raw headers and body. Assign to replace the content.
-
-        Fetching from the message store blocks the event loop; use ``stream`` for large content.
-
-        Raises:
-            BadMessage: The content is missing or cannot be decoded.
-            StoreError: The content cannot be read from the message store.
-        """
-        return b"".join(self.blocks())
-
-    @content.setter
-    def content(self, content: bytes) -> None:
-        for name in (*CONTENT_PROPERTIES, *STORED_PROPERTIES):
-            self._properties.pop(name, None)
-        name, value = encode_content(content)
-        self._properties[name] = value
-        if "size" in self._properties:
-            self._properties["size"] = len(content)
-
-    def blocks(self) -> Iterator[bytes]:
-        """Yield the content in chunks, synchronously. Raises the same exceptions as ``content``.
-
-        Corrupt content raises an error instead of yielding the last chunk.
-        """
-        stored_content = self._get_stored_content()
-        if stored_content is None:
-            yield decode_content(self._properties)
-        else:
-            header, store, key = stored_content
-            if header:
-                yield header
-            yield from store.iter_blocks(key)
-
-    async def stream(self) -> AsyncIterator[bytes]:
-        """Yield the content in chunks; the async version of ``blocks``."""
-        stored_content = self._get_stored_content()
-        if stored_content is None:
-            yield decode_content(self._properties)
-            return
-        header, store, key = stored_content
-        if header:
-            yield header
-        async for block in store.stream(key):
-            yield block
-
-    def _get_stored_content(self) -> tuple[bytes, MessageStore, StoredKey] | None:
-        """Return the headers, store and key of stored content, or ``None`` if the content is inline."""
-        properties = self._properties
-        if not is_stored(properties):
-            return None
-        if self.store is None:
-            problem = "its content is in the message store; set MTAQ_STORAGE_ADDRESS, or connect(…, storage=…)"
-            raise BadMessage(problem)
-        header = get_stored_header(properties)
-        try:
-            key = parse_key(str(properties["key"]))
-        except ValueError as error:
-            raise BadMessage(f"key: {error}") from error
-        return header or b"", self.store, key if header is not None else key._replace(header_bytes=0)
-
-    def email(self) -> EmailMessage:
-        """Parse the content. To apply changes, assign ``message.content = parsed.as_bytes()``.
-
-        Raises:
-            BadMessage: The content is missing or cannot be decoded.
-        """
-        return email.message_from_bytes(self.content, policy=SMTP_POLICY)
-
-    @property
-    def text(self) -> str:
-        """The plain text, converted from the HTML if necessary; empty if there is none."""
-        return self._decode().text
-
-    @property
-    def html(self) -> str:
-        """The HTML, which is not sanitized; empty if there is none."""
-        return self._decode().html
-
-    @property
-    def attachments(self) -> list[Attachment]:
-        """The attached and inline files, each with ``filename``, ``content_type`` and ``content``."""
-        return list(self._decode().attachments)
-
-    @property
-    def reply_text(self) -> str:
-        """The text without the quoted original."""
-        return self._decode().reply_text
-
-    def _decode(self) -> Body:
-        from mtaq.protocols.mime.body import Body  # slow to import, and many scripts never read the body
-
-        source = [self._properties.get(name) for name in (*CONTENT_PROPERTIES, *STORED_PROPERTIES)]
-        if self._decoded is None or self._decoded[0] != source:
-            self._decoded = source, Body(self.content)
-        return self._decoded[1]
+        return is_first_copy(self._json)
 
     @property
     def queue(self) -> str:
@@ -358,20 +217,20 @@ class Message(MutableMapping[str, Any]):
 
     def add_note(self, text: str) -> None:
         """Add a line to the trace of the copies that are published from now on."""
-        if (note := to_single_line(text)) not in (notes := self.notes):
-            self._properties[NOTES_PROPERTY] = [*notes, note][-MAX_NOTES:]
+        if (note := to_single_line(text)) not in (notes := read_notes(self._json)):
+            self._json[NOTES_PROPERTY] = [*notes, note][-MAX_NOTES:]
 
-    @property
+    @overridable_property
     def notes(self) -> list[str]:
         """The lines that ``add_note`` has added."""
         return read_notes(self._properties)
 
-    @property
+    @overridable_property
     def decision(self) -> ScriptDecision | None:
         """The first call to ``reject``, ``discard`` or ``hold``, if any."""
         return self._decision
 
-    @property
+    @overridable_property
     def bcc_addresses(self) -> tuple[str, ...]:
         """The addresses that ``bcc`` has added."""
         return self._bcc_addresses
@@ -388,6 +247,7 @@ class Message(MutableMapping[str, Any]):
         """
         if self._is_settled or self._are_decisions_encoded or not (self._decision or self._bcc_addresses):
             return
+        self._review_edits()
         copies = [build_bcc_copy(self._properties, address) for address in self._bcc_addresses]
         # Discarding a result must not add a step to the trace of the message that it reports on.
         if self._decision and not (self._decision.action == "discard" and self.consumed.type == RESULT_TYPE):
@@ -427,6 +287,8 @@ class Message(MutableMapping[str, Any]):
 
     def encode(self, queue: str, priority: int | None = None) -> QueueMessage:
         """Encode a copy of this message for *queue*, keeping its trace context, priority and identity."""
+        if queue == self.outbox or self.is_strict:  # another queue's consumer may want a changed ``extracted``
+            self._review_edits()
         return self._encode(self._properties, queue, priority)
 
     def _encode(self, properties: Mapping[str, Any], queue: str, priority: int | None) -> QueueMessage:
@@ -437,11 +299,16 @@ class Message(MutableMapping[str, Any]):
         headers = self.trace_headers | SCRIPT_HEADER.write(self.script_times)
         if self.redelivered:
             headers |= REDELIVERED_HEADER.write()
+        amqp_id = self.next_message_id(queue, properties)
+        # Content that a script assigns stays inline for other consumers, which may have no access to the store.
+        if self._was_read_from_store and (self._was_edited or self.is_strict or queue == self.outbox):
+            inline_properties, properties = properties, self._move_back_to_store(properties)
+            amqp_id = amqp_id if properties is inline_properties else update_amqp_id(amqp_id, properties)
         return QueueMessage(
             body=encode_json(properties),
             type=OUTBOX_TYPE,
             correlation_id=correlation_id(properties) or self.consumed.correlation_id,
-            publish_id=self.next_message_id(queue, properties),
+            publish_id=amqp_id,
             priority=resolve_priority(properties, priority, self.consumed.priority),
             headers=headers,
         )

@@ -122,7 +122,7 @@ def parse_reply(message: Message, ticket: str, *, strip_quotes: bool = False) ->
         subject=mail.get("subject", ""),
         text=message.reply_text if strip_quotes else message.text,
         automatic=not message.envelope or any(AUTOMATIC.match(line.lower()) for line in header_lines),
-        attachments=message.attachments,
+        attachments=list(message.attachments),
     )
 
 

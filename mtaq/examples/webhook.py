@@ -63,7 +63,14 @@ def as_parsed(message: Message) -> dict[str, Any]:
         "headers": mail["headers"],
         "remoteAddr": client.get("remote-ip", "") if isinstance(client, dict) else "",
         "attachments": [
-            file._asdict() | {"content": base64.b64encode(file.content).decode()} for file in message.attachments
+            {
+                "filename": file.filename,
+                "content_type": file.content_type,
+                "content_id": file.content_id,
+                "disposition": file.disposition,
+                "content": base64.b64encode(file.content).decode(),
+            }
+            for file in message.attachments
         ],
     }
 

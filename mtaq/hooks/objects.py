@@ -6,14 +6,13 @@ A ``Message`` is a private copy, so changes made after the hook has timed out ha
 from __future__ import annotations
 
 import copy
-import email
 from collections.abc import Mapping
 from dataclasses import dataclass
 from email.message import EmailMessage
 from typing import Any
 
 from mtaq.model.codec import get_inline_content, set_inline_content
-from mtaq.protocols.mime.policy import SMTP_POLICY
+from mtaq.protocols.mime.policy import parse_email
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,4 +112,4 @@ class HookMessage(dict[str, Any]):
 
     def email(self) -> EmailMessage:
         """Parse the content. Changes to the result do not affect the message."""
-        return email.message_from_bytes(self.content, policy=SMTP_POLICY)
+        return parse_email(self.content)

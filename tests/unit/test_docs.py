@@ -209,7 +209,8 @@ NOT_NAMES = {
 }
 #: Queue names and other identifiers that look like events.
 NOT_EVENTS = {"outbox.urgent", "message.envelope", "message.recipient", "message.content", "message.queue",
-              "message.text", "message.html", "message.attachments",
+              "message.text", "message.html", "message.attachments", "message.subject", "message.headers",
+              "message.recipients",
               "message.redelivered", "message.tries", "report.type", "report.original", "report.verp"}  # fmt: skip
 
 

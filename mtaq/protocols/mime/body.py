@@ -9,15 +9,27 @@ from typing import NamedTuple
 from mtaq.protocols.mime import tnef
 from mtaq.protocols.mime.describe import PartReader
 from mtaq.protocols.mime.markup import Budget, text_of_html
-from mtaq.protocols.mime.transfer import decode_body
+from mtaq.protocols.mime.parts import MimePart, parse_parts
 
 
-class Attachment(NamedTuple):
-    """A decoded attachment. The filename comes from the sender, and may be empty or contain a path."""
-
+class _AttachmentFields(NamedTuple):
     filename: str
     content_type: str
     content: bytes
+
+
+class Attachment(_AttachmentFields):
+    """A decoded attachment. The filename comes from the sender, and may be empty or contain a path.
+
+    As a tuple it has only ``filename``, ``content_type`` and ``content``, because scripts unpack it.
+
+    Attributes:
+        content_id: The ID that the HTML refers to with ``cid:``, without angle brackets; empty if there is none.
+        disposition: ``inline`` or ``attachment``. Without a Content-Disposition, a Content-ID means ``inline``.
+    """
+
+    content_id: str = ""
+    disposition: str = "attachment"
 
     @property
     def media_type(self) -> str:
@@ -30,61 +42,93 @@ class Attachment(NamedTuple):
         return self.content
 
 
-class _BodyPart(NamedTuple):
-    text: str
-    html: str
+class DecodedPart(NamedTuple):
+    """The content of a leaf part.
+
+    Attributes:
+        kind: ``text`` or ``html`` for a body, ``file`` for an attachment, or ``tnef`` for a ``winmail.dat``.
+        text: The text or HTML of a body.
+        files: The attachment itself, or the files in a ``winmail.dat``.
+    """
+
+    kind: str
+    text: str = ""
+    files: tuple[Attachment, ...] = ()
 
 
 class Body:
-    """The decoded content of a message. Malformed input gives best-effort results, and nothing is sanitized.
-
-    Attributes:
-        attachments: All parts that are not text or HTML bodies, including inline images and attached messages. A
-            ``winmail.dat`` is replaced by the files in it, and is listed itself only if it cannot be read completely.
-    """
+    """The decoded content of a message. Malformed input gives best-effort results, and nothing is sanitized."""
 
     def __init__(self, content: bytes) -> None:
-        self.attachments: list[Attachment] = []
-        #: Grouped by their ``multipart/alternative``; any other part has its own group.
-        self._alternatives: dict[int, list[_BodyPart]] = {}
-        self._tnef_body = _BodyPart("", "")
-        self._has_read_tnef = False
-        reader = PartReader(content)
-        for entity, group in reader.iter_leaves():
-            data = decode_body(content[entity.body_start : entity.end], entity.encoding)
-            kind, _, filename = reader.classify(entity)
-            if kind is not None:
-                text = reader.decode_text(entity, data)
-                part = _BodyPart(text, "") if kind == "text" else _BodyPart("", text)
-                self._alternatives.setdefault(group, []).append(part)
-            elif tnef.is_tnef(entity.media_type, data):
-                self._add_tnef(Attachment(filename, entity.media_type, data))
-            else:
-                self.attachments.append(Attachment(filename, entity.media_type, data))
+        self.root = parse_parts(content)
+        self._reader = PartReader(content)
+        self._decoded: dict[MimePart, DecodedPart] = {}
+        #: The first ``winmail.dat``, with its text and HTML. Decoding RTF is slow, so only one body is read.
+        self._tnef_body: tuple[MimePart | None, str, str] = (None, "", "")
+        self._decode_leaves()
 
-    def _add_tnef(self, container: Attachment) -> None:
+    def _decode_leaves(self) -> dict[MimePart, DecodedPart]:
+        """Return the content of each leaf part, in order. A part is decoded only once."""
+        leaves = (part for part in self.root.walk() if not part.children)
+        self._decoded = {part: self._decoded.get(part) or self._decode(part) for part in leaves}
+        return self._decoded
+
+    def _decode(self, part: MimePart) -> DecodedPart:
+        data = part.decode()
+        kind, disposition, filename = self._reader.classify(part.entity)
+        if kind is not None:
+            return DecodedPart(kind, self._reader.decode_text(part.entity, data))
+        file = Attachment(filename, part.media_type, data)
+        file.content_id = part.entity.text(b"content-id").strip(" \t<>")
+        file.disposition = disposition or ("inline" if file.content_id else "attachment")
+        return (
+            self._decode_tnef(part, file) if tnef.is_tnef(part.media_type, data) else DecodedPart("file", "", (file,))
+        )
+
+    def _decode_tnef(self, part: MimePart, container: Attachment) -> DecodedPart:
         files, has_all_files = tnef.unpack(container.content)
-        # Decoding RTF is slow, so only one body is read per message.
-        body = None if self._has_read_tnef else tnef.read_body(container.content)
-        self._has_read_tnef = True
-        if body is not None:
-            self._tnef_body = _BodyPart(*body)
-        if body is None or not has_all_files or not (files or any(body)):
-            self.attachments.append(container)
-        self.attachments += [Attachment(*file) for file in files]
+        body = None
+        if self._tnef_body[0] is None:
+            body = tnef.read_body(container.content)
+            self._tnef_body = (part, *(body or ("", "")))
+        is_complete = body is not None and has_all_files and bool(files or any(body))
+        return DecodedPart("tnef", "", (*(() if is_complete else (container,)), *(Attachment(*file) for file in files)))
+
+    def _group_bodies(self) -> list[list[MimePart]]:
+        """Return the body parts, grouped by their outermost ``multipart/alternative``; any other has its own group."""
+        groups: dict[MimePart, list[MimePart]] = {}
+        for part, decoded in self._decode_leaves().items():
+            if decoded.kind in ("text", "html"):
+                alternatives = [each for each in part.iter_ancestors() if each.media_type == "multipart/alternative"]
+                groups.setdefault([part, *alternatives][-1], []).append(part)
+        return list(groups.values())
+
+    def _get_texts(self, parts: list[MimePart], kind: str) -> list[str]:
+        return [decoded.text for part in parts if (decoded := self._decoded[part]).kind == kind and decoded.text]
+
+    @cached_property
+    def attachments(self) -> list[Attachment]:
+        """All parts that are not text or HTML bodies, including inline images and attached messages.
+
+        A ``winmail.dat`` is replaced by the files in it, and is listed itself only if it cannot be read completely.
+        """
+        return [file for decoded in self._decode_leaves().values() for file in decoded.files]
 
     @cached_property
     def text(self) -> str:
         """The plain text, converted from the HTML where there is no plain alternative; empty if there is neither."""
         budget = Budget()
-        text = "\n".join(filter(None, (_choose_text(parts, budget) for parts in self._alternatives.values())))
-        return text if text.strip() else _choose_text([self._tnef_body], budget)
+        texts = (
+            _choose_text(self._get_texts(parts, "text"), self._get_texts(parts, "html"), budget)
+            for parts in self._group_bodies()
+        )
+        text = "\n".join(filter(None, texts))
+        return text if text.strip() else _choose_text([self._tnef_body[1]], [self._tnef_body[2]], budget)
 
     @cached_property
     def html(self) -> str:
         """The HTML; empty if there is none."""
-        parts = [part.html for parts in self._alternatives.values() for part in parts if part.html]
-        return "\n".join(parts) or self._tnef_body.html
+        return "\n".join(self._get_texts(list(self._decode_leaves()), "html")) or self._tnef_body[2]
 
     @cached_property
     def reply_text(self) -> str:
@@ -94,9 +138,9 @@ class Body:
         return remove_quotes(self.text)
 
 
-def _choose_text(parts: list[_BodyPart], budget: Budget) -> str:
-    text = "\n".join(part.text for part in parts if part.text)
-    return text if text.strip() else "\n".join(text_of_html(part.html, budget) for part in parts if part.html)
+def _choose_text(texts: list[str], markups: list[str], budget: Budget) -> str:
+    text = "\n".join(texts)
+    return text if text.strip() else "\n".join(text_of_html(markup, budget) for markup in markups if markup)
 
 
 def iter_attachments(content: bytes) -> Iterator[Attachment]:

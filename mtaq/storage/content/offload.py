@@ -91,3 +91,18 @@ async def _put(store: MessageStore, content: bytes) -> StoredKey:
     # Named after the content: a republished message stays identical, and recipients share one object.
     name = new_object_name(await store.store_id(), hashlib.sha256(content).hexdigest())
     return await store.put(content, copies=1, name=name)
+
+
+def store_content(properties: Mapping[str, Any], store: MessageStore) -> dict[str, Any]:
+    """Move inline content to the store, like ``offload_content``, with blocking I/O.
+
+    Raises:
+        BadMessage: The content is missing or malformed.
+        StoreUnavailable: The content could not be written.
+    """
+    content = decode_content(properties)
+    digest = hashlib.sha256(content).hexdigest()
+    key = StoredKey(new_object_name(store.read_id(), digest), 1, body_start(content), len(content), digest)
+    store.write(key.name, content)
+    result = {name: value for name, value in properties.items() if name not in CONTENT_PROPERTIES}
+    return result | stored_properties(content[: key.header_bytes], str(key))

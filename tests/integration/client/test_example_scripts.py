@@ -186,7 +186,15 @@ async def test_parsed_webhook_posts_one_flat_object_per_message(relay, service, 
         "body": "12\n34",
         "html": "12<div>34",
         "remoteAddr": "192.0.2.7",
-        "attachments": [{"filename": "a.png", "content_type": "image/png", "content": "AP8="}],
+        "attachments": [
+            {
+                "filename": "a.png",
+                "content_type": "image/png",
+                "content_id": "",
+                "disposition": "attachment",
+                "content": "AP8=",
+            }
+        ],
     }
     assert await relay.is_empty("inbox")
 

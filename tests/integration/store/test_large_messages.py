@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import itertools
 import json
 import os
 import smtplib
@@ -110,6 +111,26 @@ def test_script_can_read_and_modify_stored_content(tmp_path: Path, sink: Sink):
         wait_until(lambda: sink.notes(), "the message")
         [arrived] = sink.contents()
         assert body_hash(arrived) == body_hash(content + b"-- \r\nseen by a script\r\n")
+        assert len(stored_objects(tmp_path)) == 2
+    finally:
+        relay.cleanup()
+
+
+def test_edited_copies_share_one_stored_object(tmp_path: Path, sink: Sink):
+    relay = start_relay(tmp_path, sink)
+    try:
+        content = large_message(3 * MB)
+        send(relay, content, "ann@example.com", "bob@example.com", "eve@example.com")
+        with connect(relay.options["rabbitmq-address"], storage=str(relay.options["storage-address"])) as queues:
+            for message in itertools.islice(queues.consume("inbox"), 3):
+                with message:
+                    message.subject = "[EXTERNAL] " + message.subject
+                    message.append("Sent by Example Ltd")
+                    message.forward("outbox")
+        wait_until(lambda: sum(len(note["forward-paths"]) for note in sink.notes()) == 3, "all copies")
+        for arrived in sink.contents():
+            assert body_hash(arrived) == body_hash(content + b"\r\nSent by Example Ltd\r\n")
+            assert b"\r\nSubject: [EXTERNAL] large\r\n" in arrived
         assert len(stored_objects(tmp_path)) == 2
     finally:
         relay.cleanup()

@@ -1,0 +1,339 @@
+"""The attributes and methods with which a script reads and edits a message.
+
+An edit that would have no effect is reported: it raises under ``mtaq script``, and otherwise warns, because existing
+scripts may keep their own data in the same places.
+"""
+
+from __future__ import annotations
+
+import re
+import warnings
+from abc import abstractmethod
+from email.message import EmailMessage
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from mtaq.client.content import MessageContent
+from mtaq.client.headers import HeaderView
+from mtaq.model.address import address_parts
+from mtaq.model.coercion import coerce_address
+from mtaq.protocols.mime.media_types import guess_media_type
+from mtaq.protocols.mime.policy import parse_email
+from mtaq.protocols.smtp.grammar import parse_mailbox
+
+if TYPE_CHECKING:
+    from mtaq.client.attachments import MessageAttachment
+    from mtaq.protocols.mime.body import Attachment
+    from mtaq.protocols.mime.editor import BodyEditor
+
+APPEND_SKIPPED_NOTE = "append() skipped this message, because it is signed or encrypted"
+SIGNATURE_NOTE = "The script changed a signed or encrypted message, so its signature may no longer be valid"
+TNEF_NOTE = "append() did not change the body in winmail.dat, which Outlook shows"
+HTML_UNCHANGED_NOTE = "The script replaced the plain text but not the HTML, which most mail clients show"
+
+#: Names that look as if they changed the mail, and what to use instead.
+_ALTERNATIVES = {
+    "subject": "message.subject",
+    "text": "message.text",
+    "html": "message.html",
+    "recipients": "message.recipient or message.bcc(…)",
+    "attachments": "attachment.remove() or message.attach(…)",
+}
+_ATTRIBUTE_ALTERNATIVES = _ALTERNATIVES | {
+    "to": 'message.recipient or message.headers["To"]',
+    "sender": 'message.envelope or message.headers["From"]',
+    "body": "message.text or message.html",
+    "headers": "message.headers[NAME] = …",
+}
+#: Only this many results of ``email`` are checked for changes, because each keeps a copy of the content.
+_MAX_WATCHED_EMAILS = 8
+
+_is_content_type = re.compile(r"[\w.+-]{1,80}/[\w.+-]{1,80}(?: *;[ -~]{1,500})?", re.ASCII).fullmatch
+_is_content_id = re.compile(r"[!-;=?-~]{1,250}").fullmatch
+_is_one_mailbox = re.compile(r'(?:".*"|[^\s,;<>@]+)@[^@]+').fullmatch
+
+if TYPE_CHECKING:
+    overridable_property = property
+else:
+
+    class overridable_property:
+        """A read-only property that gives way to an attribute of the same name, which an older script may set."""
+
+        def __init__(self, getter):
+            self._getter, self.__doc__ = getter, getter.__doc__
+
+        def __get__(self, instance, owner=None):
+            return self if instance is None else self._getter(instance)
+
+
+class EditableMessage(MessageContent):
+    """The part of ``Message`` that reads and changes the mail.
+
+    ``subject``, ``headers``, ``text``, ``html``, ``attachments``, ``reply_text`` and the editing methods raise the same
+    exceptions as ``content``, but the first two don't need the store. Assigning an unchanged value does nothing.
+    """
+
+    #: Whether an edit without effect, such as assigning an unknown attribute, raises instead of warning.
+    is_strict = False
+
+    _checks_attributes = False  # set at the end of ``__init__``
+    _is_text_assigned = _is_html_assigned = False
+    _emails: tuple[tuple[EmailMessage, list[object]], ...] = ()  # each result of ``email``, and its original state
+
+    @abstractmethod
+    def add_note(self, text: str) -> None:
+        """Add a line to the message's trace."""
+
+    # The envelope.
+
+    @property
+    def envelope(self) -> str:
+        """The envelope sender; empty for the null sender. Assigning an invalid address raises ``ValueError``."""
+        return str(self._json.get("envelope") or "")
+
+    @envelope.setter
+    def envelope(self, address: str) -> None:
+        self._set_address("envelope", address)
+
+    @property
+    def recipient(self) -> str:
+        """The envelope recipient. Assigning anything but one valid address raises ``ValueError``."""
+        return str(self._json.get("recipient") or "")
+
+    @recipient.setter
+    def recipient(self, address: str) -> None:
+        self._set_address("recipient", address)
+
+    def _set_address(self, name: str, text: str) -> None:
+        if _check_text(name, text) == self._json.get(name):
+            return
+        address = coerce_address(text) if text.strip().isprintable() else text
+        if address or name == "recipient":
+            try:
+                parse_mailbox(address, strict=not _is_one_mailbox(address), smtputf8=True)
+            except ValueError as error:
+                raise ValueError(f"message.{name}: {text!r} is not one valid address: {error}") from error
+        self._json[name] = address
+        self._update_extracted({name: address_parts(address)})
+
+    # The headers.
+
+    @overridable_property
+    def headers(self) -> HeaderView:
+        """The decoded headers, by case-insensitive name. Assign or delete its items to change them."""
+        return HeaderView(self)
+
+    @property
+    def subject(self) -> str:
+        """The decoded subject; empty if there is none."""
+        return HeaderView(self).get("Subject", "")
+
+    @subject.setter
+    def subject(self, text: str | None) -> None:
+        if text is None:
+            del HeaderView(self)["Subject"]
+        elif _check_text("subject", text) != self.subject:
+            HeaderView(self)["Subject"] = text
+
+    # The body.
+
+    @property
+    def content(self) -> bytes:
+        """The raw headers and body. Assign to replace the content.
+
+        Fetching from the message store blocks the event loop; use ``stream`` for large content.
+
+        Raises:
+            BadMessage: The content is missing or cannot be decoded.
+            StoreError: The content cannot be read from the message store.
+        """
+        return b"".join(self.blocks())
+
+    @content.setter
+    def content(self, content: bytes) -> None:
+        if not isinstance(content, bytes | bytearray):
+            raise TypeError(f"message.content must be bytes, not {type(content).__name__}")
+        self._editor, self._emails = None, ()
+        self._replace_content(content)
+        if self.is_strict:  # other scripts may expect the original values
+            self._refresh_extracted(bytes(content), has_new_body=True)
+
+    def email(self) -> EmailMessage:
+        """Parse a copy of the content. To apply changes, assign ``message.content = parsed.as_bytes()``.
+
+        Raises:
+            BadMessage: The content is missing or cannot be decoded.
+        """
+        mail = parse_email(self.content)
+        self._emails = (*self._emails[-_MAX_WATCHED_EMAILS + 1 :], (mail, _list_state(mail)))
+        return mail
+
+    @property
+    def text(self) -> str:
+        """The plain text, converted from the HTML if necessary; empty if there is none.
+
+        Assigning it leaves the HTML unchanged.
+        """
+        return self._get_editor().text
+
+    @text.setter
+    def text(self, text: str) -> None:
+        editor = self._get_editor()
+        is_protected = editor.is_protected
+        if editor.set_text(_check_text("text", text)):
+            self._is_text_assigned = True
+            self._note_signature(is_protected)
+
+    @property
+    def html(self) -> str:
+        """The HTML, which is not sanitized; empty if there is none.
+
+        Assigning it leaves the plain text unchanged, and an empty string removes the HTML.
+        """
+        return self._get_editor().html
+
+    @html.setter
+    def html(self, markup: str) -> None:
+        editor = self._get_editor()
+        is_protected, self._is_html_assigned = editor.is_protected, True
+        if editor.set_html(_check_text("html", markup)):
+            self._note_signature(is_protected)
+
+    @property
+    def reply_text(self) -> str:
+        """The text without the quoted original."""
+        return self._get_editor().reply_text
+
+    def append(self, text: str, html: str | None = None) -> bool:
+        """Add a paragraph to the end of the plain text and of the HTML, whichever the message has.
+
+        Args:
+            html: The markup to add to the HTML; by default, the escaped *text*.
+
+        Returns:
+            False if the message is signed or encrypted. It then stays unchanged, and its trace says so.
+        """
+        if not isinstance(text, str) or not isinstance(html, str | None):
+            raise TypeError("append() takes strings")
+        editor = self._get_editor()
+        if editor.is_protected:
+            self.add_note(APPEND_SKIPPED_NOTE)
+            return False
+        editor.append(text, html)
+        if editor.has_tnef_body:
+            self.add_note(TNEF_NOTE)
+        return True
+
+    # The attachments.
+
+    @property
+    def attachments(self) -> list[MessageAttachment]:
+        """The attached and inline files. Changing this list does not change the message."""
+        from mtaq.client.attachments import AttachmentList, MessageAttachment  # slow to import
+
+        editor = self._get_editor()
+        files = AttachmentList(
+            MessageAttachment.bind(file, partial(self._remove_attachment, editor, file)) for file in editor.attachments
+        )
+        problem = f"changing the list message.attachments has no effect on the mail; use {_ALTERNATIVES['attachments']}"
+        files.on_change = partial(self._report_no_effect, TypeError, problem, stacklevel=3)
+        return files
+
+    def _remove_attachment(self, source: BodyEditor, file: Attachment, note: str | None) -> None:
+        editor = self._get_editor()
+        if editor is not source:  # the script has replaced the content since it listed the file
+            file = next((each for each in editor.attachments if each == file), file)
+        is_signed = editor.is_signed(file)
+        editor.remove(file, note)
+        self._note_signature(is_signed)
+
+    def attach(
+        self, filename: str, content: bytes | str, content_type: str | None = None, *, content_id: str | None = None
+    ) -> None:
+        """Add a file to the message.
+
+        Args:
+            content: The content of the file. A string is encoded as UTF-8.
+            content_type: The media type; by default, it is guessed from *filename*.
+            content_id: Makes it an inline file, which the HTML can refer to as ``cid:CONTENT_ID``.
+
+        Raises:
+            ValueError: *content_type* or *content_id* is invalid.
+        """
+        if not isinstance(filename, str) or not isinstance(content, str | bytes | bytearray | memoryview):
+            raise TypeError("attach() takes a file name, and then the content as bytes or a string")
+        content_type = guess_media_type(filename) if content_type is None else content_type
+        if not _is_content_type(content_type):
+            raise ValueError(f"attach(): {content_type!r} is not a media type, such as application/pdf")
+        if content_id is not None and not _is_content_id(content_id := content_id.strip("<>")):
+            raise ValueError(f"attach(): {content_id!r} is not a Content-ID, such as logo@example.com")
+        if isinstance(content, str):
+            content = content.encode("utf-8", "replace")
+            if content_type.lower().startswith("text/") and "charset" not in content_type.lower():
+                content_type += "; charset=utf-8"
+        self._get_editor().attach(filename, content_type, bytes(content), content_id or "")
+
+    def _note_signature(self, is_protected: bool) -> None:
+        if is_protected:
+            self.add_note(SIGNATURE_NOTE)
+
+    # Edits without effect.
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        if name in _ALTERNATIVES and name not in self._json:  # it may be meant as a custom property, so never raise
+            advice = f"to change the mail, use {_ALTERNATIVES[name]}"
+            warnings.warn(f'message["{name}"] is only a custom property; {advice}', stacklevel=2)
+        super().__setitem__(name, value)
+
+    if not TYPE_CHECKING:  # or type checkers would accept any attribute
+
+        def __setattr__(self, name, value):
+            if name[0] != "_" and self._checks_attributes and name not in self.__dict__:
+                self._check_attribute(name)
+            object.__setattr__(self, name, value)
+
+    def _check_attribute(self, name: str) -> None:
+        class_value = getattr(type(self), name, None)
+        if callable(class_value):
+            advice = f"call message.{name}(…)"
+        elif hasattr(type(self), name) and not isinstance(class_value, overridable_property):
+            return
+        elif name in _ATTRIBUTE_ALTERNATIVES:
+            advice = f"use {_ATTRIBUTE_ALTERNATIVES[name]}"
+        else:
+            advice = f'to set a JSON property, use message["{name.replace("_", "-")}"]'
+        problem = f"assigning message.{name} has no effect on the mail; {advice}"
+        self._report_no_effect(AttributeError, problem, stacklevel=4)
+
+    def _report_no_effect(self, error_type: type[Exception], problem: str, *, stacklevel: int) -> None:
+        if self.is_strict:
+            raise error_type(problem)
+        warnings.warn(problem, stacklevel=stacklevel)
+
+    def _review_edits(self) -> None:
+        """Report the changes that delivery would ignore. Called before the message is published to the outbox."""
+        if self._is_text_assigned and not self._is_html_assigned and self.html:
+            self.add_note(HTML_UNCHANGED_NOTE)
+        if self._true_extracted and (names := self._find_extracted_changes()):
+            advice = "use message.subject, message.headers or another attribute"
+            problem = f'changing message["extracted"]["{names[0]}"] has no effect on the mail; {advice}'
+            self._report_no_effect(TypeError, problem, stacklevel=5)
+        if any(_list_state(mail) != state for mail, state in self._emails):
+            advice = (
+                "assign message.content = mail.as_bytes(), or change a copy.deepcopy() if it is for another purpose"
+            )
+            problem = f"changing the result of message.email() has no effect on the mail; {advice}"
+            self._report_no_effect(TypeError, problem, stacklevel=5)
+
+
+def _check_text(name: str, value: str) -> str:
+    if not isinstance(value, str):
+        raise TypeError(f"message.{name} must be a string, not {type(value).__name__}")
+    return value
+
+
+def _list_state(mail: EmailMessage) -> list[object]:
+    """Return the raw headers and bodies of *mail*, without copying them."""
+    return [
+        (list(part.raw_items()), None if part.is_multipart() else vars(part).get("_payload")) for part in mail.walk()
+    ]

@@ -1,0 +1,101 @@
+"""``message.headers``: a message's headers as decoded text."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping, MutableMapping
+from typing import Any
+
+from mtaq.client.content import MessageContent
+from mtaq.model.errors import BadMessage
+from mtaq.protocols.mime.edit import edit_headers
+from mtaq.protocols.mime.header_text import decode_header_text, encode_header_text
+from mtaq.protocols.mime.headers import header_end, headers_to_dict
+
+
+class HeaderView(MutableMapping[str, str]):
+    """A live view of a message's headers, including the edits in its ``headers`` property.
+
+    Names are case-insensitive, and are listed in lower case. Reading a repeated header gives its first value, and
+    assigning or deleting it affects all of them. Deleting a missing header is not an error.
+    """
+
+    def __init__(self, message: MessageContent) -> None:
+        self._message = message
+
+    def _read(self) -> dict[str, str | list[str]]:
+        content, edits = self._message._read_header(), self._message._json.get("headers")
+        try:
+            content[: header_end(content)].decode()
+        except UnicodeDecodeError:  # the charset of the body is the best guess
+            with contextlib.suppress(BadMessage):
+                content = self._message._get_editor().to_bytes()
+        if edits and isinstance(edits, Mapping):
+            with contextlib.suppress(BadMessage):  # delivery reports that
+                content = edit_headers(content, edits, smtputf8=True)
+        return headers_to_dict(content)
+
+    def get_all(self, name: str) -> list[str]:
+        """Return every value of a header, from top to bottom."""
+        values = self._read().get(name.lower(), [])
+        return [decode_header_text(name, value) for value in ([values] if isinstance(values, str) else values)]
+
+    def __getitem__(self, name: str) -> str:
+        for value in self.get_all(name):
+            return value
+        raise KeyError(name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._read())
+
+    def __len__(self) -> int:
+        return len(self._read())
+
+    def __repr__(self) -> str:
+        return f"<HeaderView {', '.join(self)}>"
+
+    def __setitem__(self, name: str, text: str) -> None:
+        value = self._encode(name, text)
+        if self.get_all(name) != [text]:
+            self._edit(name, {"replace": {name: value}})
+            self._cancel_json_edits(name)
+
+    def __delitem__(self, name: str) -> None:
+        if name in self:
+            self._edit(name, {"remove": name})
+            self._cancel_json_edits(name)
+
+    def add(self, name: str, text: str) -> None:
+        """Add a header above the others, and keep any that have the same name."""
+        value, edits = self._encode(name, text), self._message._json.get("headers")
+        if isinstance(edits, Mapping) and _without_header(edits, name) != edits:  # they would be applied to it too
+            values = self._read().get(name.lower(), [])
+            self._edit(name, {"remove": name, "append": {name: values}})
+            self._cancel_json_edits(name)
+        self._edit(name, {"prepend": {name: value}})
+
+    def _encode(self, name: str, text: str) -> str:
+        if not isinstance(name, str) or not isinstance(text, str):
+            raise TypeError(f"the name and value of header {name!r} must be strings, not {type(text).__name__}")
+        return encode_header_text(name, text)
+
+    def _edit(self, name: str, edits: Mapping[str, Any]) -> None:
+        self._message._edit_header(edits, changes_body=name.lower().startswith("content-"))
+
+    def _cancel_json_edits(self, name: str) -> None:
+        """Drop the earlier edits of a header from the ``headers`` property, because delivery would apply them last."""
+        properties = self._message._json
+        if isinstance(properties.get("headers"), Mapping):
+            properties["headers"] = _without_header(properties["headers"], name)
+
+
+def _without_header(edits: Mapping[str, Any], name: str) -> dict[str, Any]:
+    result = dict(edits)
+    for operation, headers in edits.items():
+        if isinstance(headers, Mapping):
+            result[operation] = {each: value for each, value in headers.items() if str(each).lower() != name.lower()}
+        elif isinstance(headers, list):
+            result[operation] = [each for each in headers if str(each).lower() != name.lower()]
+        elif str(headers).lower() == name.lower():
+            del result[operation]
+    return result
