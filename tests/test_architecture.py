@@ -28,7 +28,7 @@ LAYERS = [
     {"rules"},
     {"feedback"},
     {"receive", "deliver"},
-    {"admin"},
+    {"admin", "client.testing"},
     {"console"},
     {"cli", "runtime", "examples", "__main__"},
 ]

@@ -15,6 +15,7 @@ from typing import Any, Literal
 import orjson
 
 from mtaq.model.amqp_headers import (
+    FAILURE_HEADER,
     PARKED_REASON_HEADER,
     REDELIVERED_HEADER,
     REQUEUE_HEADER,
@@ -66,7 +67,7 @@ class QueuedMail:
         for candidate in PARKING_REASONS:
             if reason == candidate:
                 return candidate
-        if self.properties.get("results"):
+        if self.properties.get("results") or FAILURE_HEADER.is_in(self.headers):
             return "retry"
         if "nextattempt" in self.properties or "delayed" in self.properties:
             return "scheduled"

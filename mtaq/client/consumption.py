@@ -84,6 +84,7 @@ class Consumption:
         store: MessageStore | None = None,
         forward: Callable[[Publication], Awaitable[None]] | None = None,
         outbox: str = "outbox",
+        max_prefetch: int = DEFAULT_PREFETCH,
     ) -> None:
         """Prepare to consume *queue*.
 
@@ -101,9 +102,11 @@ class Consumption:
         self._message_factory = message_factory
         self.unacked = UnackedMessages()
         self._isolation = Isolation(
-            put, broker, queue, dead, self.unacked, close=self.abandon, max_suspects=prefetch or DEFAULT_PREFETCH
+            put, broker, queue, dead, self.unacked, close=self.abandon, max_suspects=prefetch or max_prefetch
         )
-        self._prefetch_buffer = PrefetchBuffer(broker, queue, prefetch, self.unacked, self._isolation.requeue_unused)
+        self._prefetch_buffer = PrefetchBuffer(
+            broker, queue, prefetch, self.unacked, self._isolation.requeue_unused, max_prefetch
+        )
         self._forward_window = ForwardWindow(
             forward or (lambda item: put(item.queue, item.queue_message)), self._handle_forward_failure
         )

@@ -28,7 +28,7 @@ class PrefetchBuffer:
     """Messages that the broker has delivered and the script has not yet taken.
 
     Args:
-        prefetch: A fixed prefetch count. ``None`` starts at ``DEFAULT_PREFETCH`` and applies the byte limit.
+        prefetch: A fixed prefetch count. ``None`` starts at *max_count* and applies the byte limit.
         requeue: Returns a message that arrives after its consumer was stopped.
     """
 
@@ -39,13 +39,15 @@ class PrefetchBuffer:
         prefetch: int | None,
         unacked: UnackedMessages,
         requeue: Callable[[TrackedDelivery], None],
+        max_count: int = DEFAULT_PREFETCH,
     ) -> None:
         self._requeue = requeue
         self._unacked = unacked
         self._broker = broker
         self._queue = queue
         self._is_adaptive = prefetch is None
-        self._prefetch_count = DEFAULT_PREFETCH if prefetch is None else prefetch
+        self._max_count = max_count
+        self._prefetch_count = max_count if prefetch is None else prefetch
         self._deliveries: asyncio.Queue[TrackedDelivery | None] = asyncio.Queue()
         self._put_back: deque[TrackedDelivery] = deque()
         self._size_bytes = 0
@@ -86,11 +88,11 @@ class PrefetchBuffer:
             await asyncio.wait([self._adjustment_task])
         await self._stop_consumer()
 
-    def put(self, delivery: TrackedDelivery | None) -> None:
-        """Add a message, or ``None`` to wake a waiting task."""
+    def put(self, delivery: TrackedDelivery | None, *, is_urgent: bool = False) -> None:
+        """Add a message, or ``None`` to wake a waiting task. *is_urgent* ends a ``linger``."""
         self._size_bytes += 0 if delivery is None else len(delivery.body)
         self._deliveries.put_nowait(delivery)
-        if delivery is None or self._deliveries.qsize() * 2 >= self._prefetch_count:
+        if delivery is None or is_urgent or self._deliveries.qsize() * 2 >= self._prefetch_count:
             self._has_batch.set()
 
     def put_back(self, delivery: TrackedDelivery) -> None:
@@ -115,7 +117,7 @@ class PrefetchBuffer:
 
     def _receive(self, delivery: QueueDelivery) -> None:
         self.put(self._unacked.track(delivery))
-        if not self._is_adaptive or len(delivery.body) * DEFAULT_PREFETCH <= MAX_BUFFERED_BYTES:
+        if not self._is_adaptive or len(delivery.body) * self._max_count <= MAX_BUFFERED_BYTES:
             return
         self._saw_large_message = True
         if self._compute_reduced_count() < self._prefetch_count:
@@ -139,10 +141,10 @@ class PrefetchBuffer:
             self._wakeup.clear()
             if (count := self._compute_reduced_count()) < self._prefetch_count:
                 await self._restart_consumer(count)
-            elif self._prefetch_count == DEFAULT_PREFETCH:
+            elif self._prefetch_count == self._max_count:
                 return
             elif not self._saw_large_message and self._size_bytes < MAX_BUFFERED_BYTES // 2:
-                await self._restart_consumer(DEFAULT_PREFETCH)
+                await self._restart_consumer(self._max_count)
             else:
                 self._saw_large_message = False
                 with contextlib.suppress(TimeoutError):

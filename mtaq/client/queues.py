@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import signal
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from email.message import EmailMessage
-from typing import Any, TypedDict, Unpack, overload
+from typing import Any, TypedDict, TypeVar, Unpack, overload
 
 from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import EmbeddedAddress, parse_addresses
@@ -38,6 +39,8 @@ from mtaq.model.queue_message import QueueMessage, QueueSpec
 from mtaq.model.script_decision import FIRST_PROPERTY, TRANSACTION_PROPERTY
 from mtaq.storage.content.offload import OFFLOAD_THRESHOLD_BYTES, offload_content, offload_queue_message
 from mtaq.storage.content.store import MessageStore
+
+ConsumptionT = TypeVar("ConsumptionT", bound=Consumption)
 
 #: The RabbitMQ 3.x message size limit; a broker with a lower limit rejects the publish.
 _MAX_SIZE_BYTES = 128 << 20
@@ -137,6 +140,11 @@ class Queues:
         is_rabbitmq = options is not None and not isinstance(options.addresses, EmbeddedAddress)
         self._registrar = QueueRegistrar(broker) if is_rabbitmq else None
 
+    @property
+    def is_embedded(self) -> bool:
+        """Whether this is a connection to the embedded queue."""
+        return self._registrar is None
+
     async def declare(self, *queues: str, dead: str = "dead") -> None:
         """Create the given queues and their dead-letter queue. Existing queues are left as they are.
 
@@ -152,6 +160,10 @@ class Queues:
             QueueSpec(name=name, ladder=name == "outbox", dead_letter_to=None if name == dead else dead)
             for name in dict.fromkeys((dead, *queues))
         ]
+        await self.declare_specs(specs)
+
+    async def declare_specs(self, specs: Sequence[QueueSpec]) -> None:
+        """Like ``declare``, for queues with other arguments."""
         missing_specs = [spec for spec in specs if not await self._exists(spec.name)]
         if missing_specs:
             await self._create(missing_specs)
@@ -232,26 +244,28 @@ class Queues:
         """
         if batch is not None:
             prefetch = max(DEFAULT_PREFETCH if prefetch is None else prefetch, batch)
-        consumption = Consumption(
-            self.publish_encoded,
-            self._broker,
-            queue,
+        factory = functools.partial(
+            Consumption,
             prefetch=prefetch,
             tries=tries,
             dead=dead,
             wait_s=wait_s,
             retry_delays_s=retry_delays_s,
             message_factory=message_factory,
-            forward=self._publish,
-            store=self._read_store,
             outbox=outbox,
         )
+        consumption = self.add_consumption(queue, factory)
+        return consumption if batch is None else BatchConsumption(consumption, size=batch, wait_s=batch_wait_s)
+
+    def add_consumption(self, queue: str, factory: Callable[..., ConsumptionT]) -> ConsumptionT:
+        """Create a consumer that this connection reports on, stops and closes."""
+        consumption = factory(self.publish_encoded, self._broker, queue, forward=self._publish, store=self._read_store)
         self._consumptions.append(consumption)
         if self._reporter is not None:
             self._reporter.add(queue, consumption)
         if self._stopping:
             consumption.stop()
-        return consumption if batch is None else BatchConsumption(consumption, size=batch, wait_s=batch_wait_s)
+        return consumption
 
     @renamed_arguments(make="message_factory")
     async def results(

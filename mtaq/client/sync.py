@@ -25,6 +25,7 @@ from mtaq.client import results as async_results
 from mtaq.client.consumption import DEFAULT_RETRY_DELAYS_S, Consumption
 from mtaq.client.environment import address_from_environment
 from mtaq.client.isolation import release_on_sigterm
+from mtaq.client.loop_calls import LoopCaller
 from mtaq.client.renamed import renamed_arguments
 from mtaq.model.errors import (
     BadMessage,
@@ -74,8 +75,8 @@ class _LoopThread:
 
     def __init__(self) -> None:
         self._loop = _new_event_loop()
-        self._calls: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
-        self._is_wakeup_pending = False
+        #: Schedules a function on the loop, ahead of any later ``run``.
+        self.call = LoopCaller(self._loop).call
         self._thread = threading.Thread(target=self._loop.run_forever, name="mtaq.client", daemon=True)
         self._thread.start()
 
@@ -91,19 +92,6 @@ class _LoopThread:
         except BaseException:
             future.cancel()
             raise
-
-    def call(self, function: Callable[..., object], *args: Any) -> None:
-        """Schedule *function* on the loop, ahead of any later ``run``. Calls in quick succession share one wakeup."""
-        self._calls.append((function, args))
-        if not self._is_wakeup_pending:
-            self._is_wakeup_pending = True
-            self._loop.call_soon_threadsafe(self._run_calls)
-
-    def _run_calls(self) -> None:
-        self._is_wakeup_pending = False
-        while self._calls:
-            function, args = self._calls.popleft()
-            function(*args)
 
     @property
     def is_open(self) -> bool:

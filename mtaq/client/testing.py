@@ -1,22 +1,26 @@
 """Unit-test consumer scripts without a relay or a broker.
 
-``make_message`` builds an inbox message. ``run_script`` runs a script's function against temporary in-memory queues and
-returns what it published.
+``make_messages`` builds inbox messages. ``run_handler`` calls a ``handle`` function on them, and ``run_script`` runs a
+script's own loop against in-memory queues.
+
+Unlike the rest of the client, this module is above both services in the layers: it uses the SMTP server's code to build
+messages, and the delivery service's code to check the output.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import inspect
 import os
 import uuid
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, TypeVar
 from unittest.mock import patch
 
 import orjson
@@ -27,56 +31,123 @@ from mtaq.client.consumption import Consumption
 from mtaq.client.encoding import encode_new_message, new_copy_id
 from mtaq.client.mail import find_sender
 from mtaq.client.message import Message
+from mtaq.client.script.failures import describe_exception
+from mtaq.client.script.loading import Handler, check_handler, is_async
+from mtaq.client.script.message import ScriptMessage
+from mtaq.client.script.workers import HandlerResult, call_async_handler, call_handler
 from mtaq.client.unacked import TrackedDelivery
-from mtaq.model.codec import encode_content
-from mtaq.model.errors import UnconfirmedPublish
+from mtaq.config import DeliverOptions
+from mtaq.config.settings import build_settings
+from mtaq.deliver.attempt_result import HostFailure
+from mtaq.deliver.contents import needs_store
+from mtaq.deliver.intake import parse_envelope, prepare_content
+from mtaq.model.address import Address
+from mtaq.model.codec import CONTENT_PROPERTIES, encode_content
+from mtaq.model.errors import BadMessage, UnconfirmedPublish
 from mtaq.model.queue_message import INBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
-from mtaq.model.times import format_time, utc_now
-from mtaq.protocols.mime.recipients import extract_recipients
-from mtaq.protocols.smtp.data import normalize_line_endings
+from mtaq.model.script_decision import DECISION_PROPERTY
+from mtaq.model.times import utc_now
+from mtaq.protocols.mime.recipients import parse_mailboxes
+from mtaq.protocols.smtp.grammar import parse_mailbox
+from mtaq.receive.offline import clean_saved_message, find_addresses, receive_offline
+from mtaq.storage.journal.claimed import read_delivery
+from mtaq.templating.render import render_message
 
-__all__ = ["PublishedMessage", "make_message", "run_script"]
+__all__ = ["HandledMessage", "PublishedMessage", "make_message", "make_messages", "run_handler", "run_script"]
 
-MessageSource = str | os.PathLike[str] | bytes | Mapping[str, Any]
+T = TypeVar("T")
 
+MailSource = str | os.PathLike[str] | bytes
+MessageSource = MailSource | Mapping[str, Any]
+
+_PLACEHOLDER = Address("recipient", "example.invalid")
 _ADDRESS = "embedded:///unused"
 
 
-def make_message(source: MessageSource, **properties: Any) -> Message:
-    """Build a message as the SMTP server would queue it.
+def make_messages(source: MailSource, *, recipients: Iterable[str] | None = None, **properties: Any) -> list[Message]:
+    """Pass an email through the SMTP server's own code, and return the inbox message of each recipient.
 
     Args:
-        source: The path of an ``.eml`` file, its content as bytes, or a dict of JSON properties. For an email,
-            ``envelope`` defaults to its sender and ``recipient`` to its first recipient.
+        source: The path of an ``.eml`` file, or its content as bytes. ``envelope`` defaults to its sender.
+        recipients: The envelope recipients; by default the ``recipient`` property, or else To, Cc and Bcc.
         properties: Properties to add or replace, with ``_`` for ``-``.
 
     Raises:
         OSError: The file cannot be read.
-        ValueError: The email names no recipient, and ``recipient`` is not given.
+        ValueError: There is no recipient, an address is invalid, or the server would reject the email.
     """
-    overrides = {name.replace("_", "-"): value for name, value in properties.items()}
-    document = dict(source) if isinstance(source, Mapping) else _build_email_properties(source, overrides)
-    document = {"message-id": f"test.{uuid.uuid4().hex}-1", **document, **overrides}
-    delivery = _Delivery("inbox", _encode_inbox_message(document))
+    return _receive(_read_mail(source), recipients, _to_json_names(properties))
+
+
+def make_message(source: MessageSource, **properties: Any) -> Message:
+    """Like ``make_messages``, but return only the first recipient's message, and add no headers to the content.
+
+    *source* may also be a dict of JSON properties.
+    """
+    return _make_unchanged_messages(source, _to_json_names(properties))[0]
+
+
+def _make_unchanged_messages(source: MessageSource, overrides: Mapping[str, Any]) -> list[Message]:
+    if isinstance(source, Mapping):
+        return [_build_message({"message-id": new_copy_id(), **source, **overrides})]
+    content = _read_mail(source)
+    name, text = encode_content(content)
+    has_content = any(key in overrides for key in (*CONTENT_PROPERTIES, "key"))
+    return _receive(content, None, overrides if has_content else {name: text, **overrides})
+
+
+def _to_json_names(properties: Mapping[str, Any]) -> dict[str, Any]:
+    return {name.replace("_", "-"): value for name, value in properties.items()}
+
+
+def _read_mail(source: MailSource) -> bytes:
+    return clean_saved_message(source if isinstance(source, bytes) else Path(source).read_bytes())
+
+
+def _receive(content: bytes, recipients: Iterable[str] | None, overrides: Mapping[str, Any]) -> list[Message]:
+    if recipients is not None:
+        texts = [recipients] if isinstance(recipients, str) else recipients
+        addresses = [
+            parse_mailbox(each, strict=False, smtputf8=True) for text in texts for each in parse_mailboxes(text)
+        ]
+    elif overrides.get("recipient"):
+        addresses = [_parse_address(overrides["recipient"]) or _PLACEHOLDER]
+    else:
+        addresses = (
+            find_addresses(content, b"resent-to", b"resent-cc", b"resent-bcc")
+            or find_addresses(content, b"to", b"cc", b"bcc")
+            or find_addresses(content, b"delivered-to", b"x-original-to")
+        )
+    if not addresses:
+        raise ValueError("the email has no To, Cc or Bcc address; pass the 'recipient' argument")
+    sender = None
+    with contextlib.suppress(ValueError):
+        sender = _parse_address(overrides["envelope"] if "envelope" in overrides else find_sender(content))
+    messages = []
+    for queue_message in _run_in_thread(receive_offline(content, sender, addresses)):
+        properties = orjson.loads(queue_message.body)
+        for name in CONTENT_PROPERTIES if any(name in overrides for name in (*CONTENT_PROPERTIES, "key")) else ():
+            properties.pop(name, None)
+        messages.append(_build_message({**properties, **overrides}))
+    return messages
+
+
+def _parse_address(value: object) -> Address | None:
+    """Return ``None`` for an invalid address, which a test may want its script to see."""
+    try:
+        return parse_mailbox(str(value), strict=False, smtputf8=True)
+    except ValueError:
+        return None
+
+
+def _build_message(properties: Mapping[str, Any]) -> Message:
+    delivery = _Delivery("inbox", _encode_inbox_message(properties))
     return Message(delivery, orjson.loads(delivery.body), _propagate_error)
 
 
-def _build_email_properties(source: str | os.PathLike[str] | bytes, overrides: Mapping[str, Any]) -> dict[str, Any]:
-    raw_message = source if isinstance(source, bytes) else Path(source).read_bytes()
-    raw_message = raw_message.removeprefix(b"\xef\xbb\xbf").lstrip(b"\r\n")
-    # Remove an mbox separator line.
-    content = normalize_line_endings(
-        raw_message.partition(b"\n")[2] if raw_message.startswith(b"From ") else raw_message
-    )
-    recipient = overrides.get("recipient") or next(iter(extract_recipients(content)), None)
-    if recipient is None:
-        raise ValueError("the email has no To, Cc or Bcc address; pass the 'recipient' argument")
-    envelope = ""
-    with contextlib.suppress(ValueError):
-        envelope = find_sender(content)
-    name, text = encode_content(content)
-    received_at = format_time(utc_now())
-    return {"envelope": envelope, "recipient": recipient, "received": received_at, "size": len(content), name: text}
+def _run_in_thread(coroutine: Coroutine[Any, Any, T]) -> T:
+    with ThreadPoolExecutor(1) as executor:  # the test may have its own event loop
+        return executor.submit(asyncio.run, coroutine).result()
 
 
 class PublishedMessage(Message):
@@ -87,6 +158,123 @@ class PublishedMessage(Message):
     """
 
     delay = timedelta()
+
+
+@dataclass(frozen=True, kw_only=True)
+class HandledMessage:
+    """What a ``handle`` function did with one recipient's message.
+
+    Attributes:
+        outcome: ``forward`` if it went only to other queues, ``acknowledge`` if it went nowhere, ``retry`` if the
+            function failed, and ``invalid`` if delivery would not accept the output.
+        reason: The reason for the decision, or the error.
+        message: The message with the function's changes.
+        published: Everything that would be published, including Bcc copies and new mail. Each has its ``queue``.
+    """
+
+    outcome: Literal["deliver", "reject", "discard", "hold", "forward", "acknowledge", "retry", "invalid"]
+    reason: str = ""
+    original: Message
+    message: Message
+    published: Sequence[PublishedMessage] = ()
+    error: BaseException | None = None
+
+
+def run_handler(
+    handle: Handler, *messages: MessageSource, queue: str = "inbox", raise_errors: bool = True
+) -> list[HandledMessage]:
+    """Call a plain or async ``handle`` function as ``mtaq script`` does, once for each recipient.
+
+    Args:
+        messages: Emails as for ``make_messages``, messages, or dicts of JSON properties.
+        queue: As for ``--queue``. With any queue other than ``inbox``, returning only acknowledges a message.
+        raise_errors: Whether to raise the function's exceptions, and ``BadMessage`` if its output is invalid.
+    """
+    check_handler(handle)
+    inputs = [
+        each
+        for item in messages
+        for each in ([make_message(item)] if isinstance(item, Mapping) else make_messages(item))
+    ]
+    results = iter_handled_messages(lambda: handle, inputs, queue=queue)
+    if is_async(handle):
+        with ThreadPoolExecutor(1) as executor:  # the test may have its own event loop
+            handled_messages = executor.submit(list, results).result()
+    else:
+        handled_messages = list(results)
+    for handled in handled_messages:
+        if raise_errors and handled.error is not None:
+            raise handled.error
+    return handled_messages
+
+
+def iter_handled_messages(
+    load: Callable[[], Handler], messages: Iterable[Message], *, queue: str
+) -> Iterator[HandledMessage]:
+    """Yield each outcome of the function that *load* returns, before the next call, in this thread."""
+    handle = load()
+    with asyncio.Runner() if is_async(handle) else contextlib.nullcontext() as runner:
+        for original in messages:
+            delivery = _Delivery(queue, _encode_inbox_message(original))
+            message = ScriptMessage(
+                delivery, orjson.loads(delivery.body), _propagate_error, is_delivered=queue == "inbox"
+            )
+            result = (
+                call_handler(handle, message) if runner is None else runner.run(call_async_handler(handle, message))
+            )
+            if isinstance(result.outcome, KeyboardInterrupt):
+                raise result.outcome
+            yield _describe_result(original, result)
+
+
+def _describe_result(original: Message, result: HandlerResult) -> HandledMessage:
+    message, publications = result.message, result.outcome or []
+    if isinstance(publications, BaseException):
+        reason = describe_exception(publications)
+        return HandledMessage(outcome="retry", reason=reason, original=original, message=original, error=publications)
+    published = [_build_published(*publication) for publication in publications]
+    build = functools.partial(HandledMessage, original=original, message=message, published=published)
+    problems = {_find_problem(each.queue_message) for each in publications if each.queue == message.outbox}
+    if problem := min(problems - {"", _find_problem(_encode_inbox_message(original))}, default=""):
+        return build(outcome="invalid", reason=problem, error=BadMessage(problem))
+    copies = [each for each in published if each.get("message-id") == message.get("message-id")]
+    if (decision := message.decision) is not None:
+        decided_copy = next((each for each in copies if DECISION_PROPERTY in each), None)
+        return build(
+            outcome=decision.action,
+            reason=decision.reason,
+            published=[each for each in published if each is not decided_copy],
+        )
+    own_copies = copies[len(message.bcc_addresses) :]  # the Bcc copies come first
+    if delivered_copies := [each for each in own_copies if each.queue == message.outbox]:
+        return build(outcome="deliver", message=delivered_copies[0])
+    return build(outcome="forward" if own_copies else "acknowledge")
+
+
+def _build_published(queue: str, message: QueueMessage, delay_s: float) -> PublishedMessage:
+    published = PublishedMessage(_Delivery(queue, message), orjson.loads(message.body), _propagate_error)
+    published.delay = timedelta(seconds=delay_s)
+    return published
+
+
+def _find_problem(queue_message: QueueMessage) -> str:
+    """Return why delivery would dead-letter an outbox message or fail it unsent; empty if it would not."""
+    try:
+        message = read_delivery(_Delivery("outbox", queue_message), "outbox").message
+        if message.decision is None:
+            parse_envelope(message, _get_default_options())
+            if not needs_store(message):
+                prepare_content(message if message.template is None else render_message(message, now=utc_now()))
+    except BadMessage as error:
+        return str(error)
+    except HostFailure as failure:
+        return failure.result.description
+    return ""
+
+
+@functools.cache
+def _get_default_options() -> DeliverOptions:
+    return build_settings({}).deliver
 
 
 def run_script(
@@ -101,15 +289,23 @@ def run_script(
     Args:
         function: A sync or async function. It either takes a ``Queues`` as its argument, or takes none and calls
             ``connect``, whose address is then ignored. Its loops end when their queue is empty.
-        messages: Messages, or anything that ``make_message`` accepts.
+        messages: Messages, or anything that ``make_message`` accepts. An email becomes one message per recipient.
         inbox: The queue to put them in.
         queues: Queues to create in addition to *inbox*, ``outbox``, ``results`` and ``dead``.
         raise_errors: Whether an exception in a ``with message:`` block is raised here. Otherwise the message is
             retried without delay and then dead-lettered.
+
+    Raises:
+        BadMessage: Delivery would not accept a message that the script published to the outbox. Without
+            *raise_errors*, it is returned under ``dead``.
     """
     broker = _MemoryBroker([inbox, "outbox", "results", "dead", *queues])
-    for message in messages:
-        broker.add(inbox, _encode_inbox_message(message if isinstance(message, Message) else make_message(message)))
+    accepted_problems = {""}  # a test may use a dict that was no valid mail to begin with
+    for source in messages:
+        for message in [source] if isinstance(source, Message) else _make_unchanged_messages(source, {}):
+            queue_message = _encode_inbox_message(message)
+            accepted_problems.add(_find_problem(queue_message))
+            broker.add(inbox, queue_message)
 
     class FiniteConsumption(Consumption):
         async def _next_delivery(self, deadline: float | None) -> TrackedDelivery | None:
@@ -135,6 +331,12 @@ def run_script(
         patch.object(sync_client.Queues, "stop_on_signals"),
     ):
         _call_script(function)
+    outbox, broker.published["outbox"] = broker.published["outbox"], []
+    for published in outbox:
+        problem = _find_problem(_encode_inbox_message(published))
+        if raise_errors and problem not in accepted_problems:
+            raise BadMessage(f"delivery would not accept the message for {published.recipient}: {problem}")
+        broker.published["outbox" if problem in accepted_problems else "dead"].append(published)
     return broker.published
 
 
@@ -146,8 +348,7 @@ def _call_script(function: Callable[..., Any]) -> None:
             await (function(queues) if takes_queues else function())
 
     if inspect.iscoroutinefunction(function):
-        with ThreadPoolExecutor(1) as executor:  # the test may have its own event loop
-            executor.submit(asyncio.run, call_async()).result()
+        _run_in_thread(call_async())
     elif takes_queues:
         with sync_client.connect(_ADDRESS) as queues:
             function(queues)
@@ -210,17 +411,15 @@ class _MemoryBroker:
             self.published.setdefault(spec.name, [])
         return False
 
-    def add(self, name: str, message: QueueMessage) -> QueueDelivery:
-        queue, delivery = self._queues[name], _Delivery(name, message)
-        (queue.on_message or queue.waiting.append)(delivery)
-        return delivery
+    def add(self, name: str, message: QueueMessage) -> None:
+        queue = self._queues[name]
+        (queue.on_message or queue.waiting.append)(_Delivery(name, message))
 
     async def publish(self, queue: str, message: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
         if queue not in self._queues:
             raise UnconfirmedPublish(f"queue {queue} does not exist; declare it, or pass queues=[{queue!r}]")
-        published = PublishedMessage(self.add(queue, message), orjson.loads(message.body), _propagate_error)
-        published.delay = timedelta(seconds=delay_s)
-        self.published[queue].append(published)
+        self.add(queue, message)
+        self.published[queue].append(_build_published(queue, message, delay_s))
 
     def consume(
         self,

@@ -242,6 +242,10 @@ UNRECORDED_HEADER: Final = FlagHeader("rerouted-unrecorded", _MOVES, "The histor
 
 TRIES_HEADER: Final = IntHeader("tries", _MOVES | {SCRIPT_WAIT}, "How many times a script has failed on the message")
 DUE_HEADER: Final = IntHeader("due", _MOVES | {SCRIPT_WAIT}, "When the script may try again, in Unix milliseconds")
+FAILURE_HEADER: Final = TextHeader("failure", _MOVES | {SCRIPT_WAIT}, "The last exception of a `handle` function")
+FAILING_SINCE_HEADER: Final = IntHeader(
+    "failing-since", _MOVES - {REQUEUE, IMPORT} | {SCRIPT_WAIT},
+    "When a `handle` function first failed on the message, in Unix milliseconds")
 ORIGIN_HEADER: Final = TextHeader(
     "origin", _MOVES | {SCRIPT_WAIT}, "The first `message_id`; set only by mtaq 0.2, which gave each try a new one")
 CRASHES_HEADER: Final = IntHeader(

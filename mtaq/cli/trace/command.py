@@ -13,6 +13,7 @@ from typing import Any
 
 from mtaq.broker.port import Broker
 from mtaq.broker.requeue import QueuedMail
+from mtaq.broker.setup import is_embedded
 from mtaq.cli.helpers import read_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import find_custom_queues, run_with_broker
@@ -23,7 +24,7 @@ from mtaq.cli.trace.log_search import list_rotated_files, search
 from mtaq.cli.trace.output import print_traces
 from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
 from mtaq.config import Settings
-from mtaq.model.amqp_headers import DEAD_REASON_HEADER, PARKED_UNTIL_HEADER
+from mtaq.model.amqp_headers import DEAD_REASON_HEADER, FAILURE_HEADER, PARKED_UNTIL_HEADER
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import ScannedMessage
 from mtaq.model.times import format_time, utc_now
@@ -154,6 +155,8 @@ async def _search_queues(settings: Settings, broker: Broker, query: Query) -> li
     await broker.scan(dead_letter_queue, visit)
     for queue in await find_custom_queues(settings, broker):
         try:
+            if is_embedded(settings):  # where retries of `mtaq script` are delayed in their own queue
+                await broker.scan(queue, visit, delayed=True)
             await broker.scan(queue, visit)
         except BrokerError as error:  # the broker user may not be allowed to read it
             print(sanitize_text(f"mtaq: cannot search queue {queue}: {error}"), file=sys.stderr)
@@ -175,7 +178,7 @@ def _build_queued_row(mail: QueuedMail) -> dict[str, Any]:
         "cause": mail.cause,
         "until": next_attempt_at,
         "attempts": len(mail.properties.get("results") or ()),
-        "reason": DEAD_REASON_HEADER.read(mail.headers) if DEAD_REASON_HEADER.is_in(mail.headers) else None,
+        "reason": DEAD_REASON_HEADER.read(mail.headers) or FAILURE_HEADER.read(mail.headers) or None,
     }
 
 

@@ -27,6 +27,8 @@ LINES = [
 RECORDS = {(release, line["name"]): line for release, line in LINES if "name" in line}
 #: When a step sets one of these, its value depends on the time or on chance.
 UNREPEATABLE = ("script", "arrived", "imported", "due", "parked-until", "idempotency-owner")
+#: Headers that no recorded release sets.
+ADDED_SINCE = {"failure", "failing-since"}
 #: Headers that these steps keep, and that 0.3.0 dropped by mistake.
 KEPT_SINCE = {
     "forward": ("hold", "pause automatically", "throttle"),
@@ -92,7 +94,7 @@ def test_recorded_messages_keep_their_copy_ids_and_are_found_under_their_journal
 
 def test_recordings_have_every_header():
     recorded = {name for record in RECORDS.values() for name in record["message"]["headers"]}
-    surviving = {name for name, header in HEADERS.items() if header.survives}
+    surviving = {name for name, header in HEADERS.items() if header.survives} - ADDED_SINCE
     assert surviving - {"priority"} == recorded - {"x-own"}  # the RabbitMQ adapter hides `priority`
 
 

@@ -1,0 +1,107 @@
+"""The message that ``handle`` receives, and what its return means."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Awaitable, Iterable
+from datetime import timedelta
+from email.message import EmailMessage
+from typing import Any
+
+from mtaq.client.encoding import encode_new_message, to_seconds
+from mtaq.client.forwarding import Publication
+from mtaq.client.mail import build_outbox_messages
+from mtaq.client.message import FailureHandler, Message, _CompletedAwaitable
+from mtaq.model.identity import RANDOM_BYTES
+from mtaq.model.queue_message import QueueDelivery
+from mtaq.model.times import utc_now
+
+
+class ScriptMessage(Message):
+    """A ``Message`` that the runner settles when ``handle`` returns. Nothing is published before then.
+
+    Args:
+        is_delivered: Whether returning delivers the message. Otherwise it is only acknowledged.
+    """
+
+    is_strict = True
+
+    def __init__(
+        self, consumed: QueueDelivery, properties: dict[str, Any], failed: FailureHandler, *, is_delivered: bool
+    ) -> None:
+        super().__init__(consumed, properties, failed)
+        self._is_delivered = is_delivered
+        self._new_mail: list[Publication] = []
+        self._in_with_block = True
+
+    def forward(
+        self, queue: str | None = None, *, delay: float | timedelta = 0.0, priority: int | None = None
+    ) -> Awaitable[None]:
+        """Publish a snapshot to *queue*, by default the outbox. Returning then no longer delivers the message."""
+        return super().forward(self.outbox if queue is None else queue, delay=delay, priority=priority)
+
+    def send(
+        self,
+        mail: EmailMessage | bytes | str,
+        recipients: Iterable[str] | None = None,
+        *,
+        envelope: str | None = None,
+        delay: float | timedelta = 0.0,
+        **properties: Any,
+    ) -> Awaitable[None]:
+        """Send additional *mail*, such as an auto-reply, if ``handle`` returns. See ``Queues.send`` for the arguments.
+
+        Raises:
+            ValueError: There are no recipients, or an address is invalid.
+        """
+        self._check_unsettled("send")
+        properties = {name.replace("_", "-"): value for name, value in properties.items()}
+        random_bytes = os.urandom(RANDOM_BYTES)
+        messages = build_outbox_messages(
+            mail, recipients, envelope, properties, now=utc_now(), random_bytes=random_bytes
+        )
+        self._new_mail += [
+            Publication(self.outbox, encode_new_message(each, each["message-id"]), to_seconds(delay))
+            for each in messages
+        ]
+        return _CompletedAwaitable()
+
+    def ack(self) -> None:
+        """Raise, because the runner acknowledges the message."""
+        raise RuntimeError("handle() cannot call ack(): return to finish with the message, or call discard() first")
+
+    def requeue(self) -> None:
+        """Raise, because the message would come back at once."""
+        raise RuntimeError("handle() cannot call requeue(): raise an exception to retry the message later")
+
+    def enter_block(self) -> None:
+        """Raise, because ``handle`` itself takes the place of the block."""
+        raise RuntimeError("handle() needs no `with message:` block; remove it")
+
+    def __enter__(self) -> None:
+        self.enter_block()
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+
+def finish_message(message: ScriptMessage, returned: object) -> list[Publication]:
+    """Return the messages to publish, now that ``handle`` has *returned*.
+
+    Raises:
+        TypeError: The value may be meant as a decision, or a property cannot be serialized.
+    """
+    if returned is not None and returned is not message and not isinstance(returned, _CompletedAwaitable):
+        if inspect.iscoroutine(returned):
+            returned.close()
+            raise TypeError("handle() returned a coroutine; define it with `async def`, and `await` the call")
+        raise TypeError(
+            f"handle() returned a value of type {type(returned).__name__}, but must return None; "
+            "to stop a message, call message.reject(), message.hold() or message.discard()"
+        )
+    if message._is_delivered and not message._pending_forwards and message.decision is None:
+        message.forward()
+    message.encode_decisions()
+    message._is_settled = True  # a task or thread that the script left behind can add nothing
+    return message._pending_forwards + message._new_mail
