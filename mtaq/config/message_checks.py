@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Literal, get_args
 from urllib.parse import urlsplit
@@ -63,3 +64,13 @@ def parse_service_url(text: str) -> str:
     if not is_valid or not text.isascii() or not text.isprintable() or any(char in text for char in " ?#"):
         raise ValueError("invalid URL; expected http(s)://host:port")
     return text.rstrip("/")
+
+
+def split_service_urls(text: str) -> list[str]:
+    """Split a comma-separated list of HTTP URLs, whose passwords may contain commas."""
+    return re.split(r"\s*,\s*(?=https?://)", text)
+
+
+def parse_service_urls(text: str) -> str:
+    """Parse a comma-separated list of URLs; see ``parse_service_url``."""
+    return ",".join(map(parse_service_url, split_service_urls(text)))

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from mtaq.config.addresses import mask_urls, parse_broker_addresses
-from mtaq.config.message_checks import parse_service_url
+from mtaq.config.message_checks import parse_service_urls
 from mtaq.config.option import option
 from mtaq.config.values import choice, integer, optional, parse_boolean, parse_byte_count, queue_name
 
@@ -43,12 +43,12 @@ class QueueOptions:
     rabbitmq_verify: bool = option(
         parse_boolean, "true", doc="Verify the broker's TLS certificate on `amqps://` connections.")
     rabbitmq_management: str | None = option(
-        optional(parse_service_url), "", secret=mask_urls, default_doc=(
-            "the `rabbitmq-address` host, port 15672 (15671 with TLS)"
+        optional(parse_service_urls), "", unit="URLs, `,`", secret=mask_urls, default_doc=(
+            "each `rabbitmq-address` host, port 15672 (15671 with TLS)"
         ),
         example="https://rabbit1.example.com:15671",
         doc="`http(s)://host:port` of RabbitMQ's management API, used to check policies and delivery limits. "
-            "Uses the credentials of `rabbitmq-address` unless the URL has its own.")
+            "For a cluster, list the nodes. Uses the credentials of `rabbitmq-address` unless the URL has its own.")
     rabbitmq_outbox: str = option(
         queue_name, "outbox", aliases=("rabbitmq-queue",), doc="Queue of messages to deliver.")
     rabbitmq_inbox: str | None = option(

@@ -66,9 +66,9 @@ class RabbitMQBroker:
         self._scanner = QueueScanner(self._consume_link, self._topology, self._publisher.publish, self._guard)
         self._ladder_unit_s = ladder_unit_s
         self._urgent_queues = UrgentQueues(Topology(self._consume_link, options, unit_s=ladder_unit_s))
-        api = ManagementApi.locate(options.addresses, options.management_url, verify=options.verify)
+        self._api = ManagementApi.locate(options.addresses, options.management_url, verify=options.verify)
         status_link = AmqpLink(options.addresses, options, "status")
-        self._unacked_inspector = UnackedInspector(status_link, self._topology, api, options)
+        self._unacked_inspector = UnackedInspector(status_link, self._topology, self._api, options)
         self._registry = QueueRegistry(self._publish_link, self._consume_link, status_link, options)
         self._consumers: list[UrgentFirstConsumer] = []
         self._subscriptions: list[FanoutSubscription] = []
@@ -233,9 +233,7 @@ class RabbitMQBroker:
 
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
         """Return the nodes that replicate each quorum queue, if the management API is available."""
-        address = replace(self._address, nodes=self._publish_link.nodes)  # the first configured node may be down
-        api = ManagementApi.locate(address, self._options.management_url, verify=self._options.verify)
-        if api is not None:
+        if (api := self._api) is not None:
             with contextlib.suppress(OSError):  # includes TimeoutError
                 async with asyncio.timeout(_MEMBERS_TIMEOUT_S):
                     members = {queue.get("name"): queue.get("members") for queue in await api.list_queues(queues)}
