@@ -45,6 +45,8 @@ FILES_PER_SHARE: Final = 16
 CLEANUP_INTERVAL: Final = timedelta(minutes=5)
 #: The fraction of free disk space that the history must leave for mail.
 _RESERVED_DISK_FRACTION: Final = 3 / 4
+#: Lack of space never shrinks the ``mail`` share below this fraction of the disk, so queued mail stays traceable.
+_MIN_MAIL_DISK_FRACTION: Final = 1 / 10
 FILE_MODE: Final = 0o640
 _MESSAGE_ID_HEADER: Final = re.compile(rb"(?:\A|\n)(?i:message-id)[ \t]*:\s*(\S+)")
 
@@ -211,6 +213,9 @@ def prune_history(directory: Path, limits: HistoryLimits, now: datetime) -> None
     size_bytes = min(limits.size_bytes, available_bytes) if disk_stats.f_blocks else limits.size_bytes
     for share, fraction in SHARES.items():
         remaining_bytes = size_bytes * fraction
+        if share == "mail":
+            min_bytes = disk_stats.f_blocks * disk_stats.f_frsize * _MIN_MAIL_DISK_FRACTION
+            remaining_bytes = max(remaining_bytes, min(limits.size_bytes * fraction, min_bytes))
         for path in sorted((path for path in sizes if path.name.startswith(f"{share}.")), reverse=True):
             remaining_bytes -= sizes[path]
             started_at = file_start_time(path)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 
 from mtaq.storage.history.files import HistoryFollower, HistorySearch, list_history_files
-from mtaq.storage.history.writer import EventDetail, HistoryLimits, HistoryWriter
+from mtaq.storage.history.writer import EventDetail, HistoryLimits, HistoryWriter, prune_history
 from mtaq.telemetry.event_types import BROKER_LOST, DELIVERY_DELIVERED, DELIVERY_FAILED, MESSAGE_REFUSED
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.transcript import RECEIVED
@@ -120,3 +122,14 @@ def test_search_is_limited_to_time_range(harness):
     assert len(harness.find("r.same")) == 3
     at = NOW + timedelta(seconds=3991)
     assert len(HistorySearch(harness.directory, time_range=(at, at)).find(["r.same"])) == 1
+
+
+@pytest.mark.parametrize(("disk_bytes", "kept_count"), [(1000 * MB, 4), (25_000, 2)])
+def test_full_disk_keeps_mail_history_up_to_a_tenth_of_the_disk(tmp_path, monkeypatch, disk_bytes, kept_count):
+    names = [f"mail.20261215T0{hour}0000.deliver-1.jsonl" for hour in range(4)]
+    for name in (*names, "dialogues.20261215T130000.deliver-1.jsonl"):
+        (tmp_path / name).write_bytes(bytes(1000))
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=0, f_frsize=1, f_blocks=disk_bytes))
+    for _ in range(3):
+        prune_history(tmp_path, LIMITS, NOW.replace(tzinfo=None))
+    assert sorted(path.name for path in tmp_path.glob("*.jsonl")) == names[-kept_count:]
