@@ -22,6 +22,9 @@ from mtaq.storage.history.fields import describe_envelope
 from mtaq.telemetry.event_types import MESSAGE_PURGED
 from mtaq.telemetry.events import Record
 
+#: Recording a purge in the history means reading each message, which is too slow for a longer queue.
+MAX_TRACED_PURGE = 10_000
+
 
 class OlderThan:
     """Selects the messages whose latest recorded activity was before a cutoff.
@@ -71,6 +74,12 @@ def _parse_past_time(value: Any, now: datetime) -> datetime | None:
     return None
 
 
+def is_traced_queue(settings: Settings, queue: str) -> bool:
+    """Return whether a purge of *queue* belongs in message traces. Deleting a result or an archived copy does not."""
+    queues = settings.queues
+    return queue in (queues.rabbitmq_outbox, queues.rabbitmq_dead, *get_script_queue_names(settings))
+
+
 async def purge_queue(
     broker: Broker,
     settings: Settings,
@@ -81,9 +90,7 @@ async def purge_queue(
     dry_run: bool,
 ) -> ScanCounts:
     """Delete the messages that *select* accepts, and record that in the history. A dry run only calls *select*."""
-    queues = settings.queues
-    # Deleting a result or an archived copy does not affect the message itself.
-    is_mail_queue = queue in (queues.rabbitmq_outbox, queues.rabbitmq_dead, *get_script_queue_names(settings))
+    is_mail_queue = is_traced_queue(settings, queue)
     purged_records: list[Record] = []
 
     def remove_if_selected(message: ScannedMessage) -> Removal | None:

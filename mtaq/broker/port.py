@@ -158,6 +158,15 @@ class Broker(Protocol):
             BrokerUnavailable: The connection was lost, or a message could not be moved.
         """
 
+    async def purge(self, queue: str) -> int:
+        """Delete all ready and delayed messages of *queue* without reading them, and return their number.
+
+        For an outbox, this includes its urgent and host queues. Messages that a consumer holds stay.
+
+        Raises:
+            BrokerError: The broker is unavailable, or the queue does not exist.
+        """
+
     async def depths(self, queues: Sequence[str]) -> Mapping[str, QueueDepth | None]:
         """Return the depth of each queue, or ``None`` for missing queues.
 

@@ -26,6 +26,7 @@ from mtaq.broker.embedded.operations import (
     ListQueues,
     OperationResult,
     Publish,
+    PurgeMessages,
     QueueOperation,
     QueueRow,
     ReadBodies,
@@ -40,7 +41,7 @@ from mtaq.broker.embedded.scan import PAGE_SIZE, scan, trim
 from mtaq.broker.embedded.store import FetchedMessages, QueueStore
 from mtaq.broker.port import NO_HEADERS, ScanSelector
 from mtaq.limits.counters import uptime_s
-from mtaq.model.errors import TooLarge
+from mtaq.model.errors import TooLarge, UnconfirmedPublish
 from mtaq.model.queue_message import (
     URGENT_PRIORITY,
     BrokerState,
@@ -179,6 +180,18 @@ class EmbeddedBroker:
     async def trim(self, queue: str, keep: int, is_expendable: Callable[[ScannedMessage], bool]) -> ScanCounts:
         """See ``Broker.trim``."""
         return await trim(self._committer, queue, keep, is_expendable)
+
+    async def purge(self, queue: str) -> int:
+        """See ``Broker.purge``. It works in pages, and stops at the initial count even if more messages arrive."""
+        if (depth := (await self.depths([queue]))[queue]) is None:
+            raise UnconfirmedPublish(f"queue {queue} does not exist")
+        total_count, deleted_count = depth.ready + sum(depth.delayed.values()), 0
+        while deleted_count < total_count:
+            request = PurgeMessages(queue, PAGE_SIZE)
+            if not (count := cast(int, await self._committer.execute(request, timeout_s=_TIMEOUT_S))):
+                break
+            deleted_count += count
+        return deleted_count
 
     async def read_all(self, visit: Callable[[bytes], None]) -> None:
         """Call *visit* with the body of every message in every queue, including delayed and unacknowledged ones.

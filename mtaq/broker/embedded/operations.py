@@ -153,6 +153,13 @@ class RemoveMessages(NamedTuple):
     delayed: bool
 
 
+class PurgeMessages(NamedTuple):
+    """Delete up to ``limit`` of a queue's ready and delayed messages; the result is the number deleted."""
+
+    queue: str
+    limit: int
+
+
 class CountMessages(NamedTuple):
     """Count a queue's messages; the result is a ``QueueDepth``, or ``None`` if the queue is missing."""
 
@@ -174,6 +181,7 @@ QueueOperation = (
     | ReadBodies
     | MoveMessages
     | RemoveMessages
+    | PurgeMessages
     | CountMessages
     | Publish
     | Settle

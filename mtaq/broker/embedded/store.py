@@ -32,6 +32,7 @@ from mtaq.broker.embedded.operations import (
     OperationBatch,
     OperationResult,
     Publish,
+    PurgeMessages,
     QueueOperation,
     QueueRow,
     ReadBodies,
@@ -273,6 +274,8 @@ class QueueStore:
                 return self._move(connection, move)
             case RemoveMessages(ids, delayed):
                 return tables.remove(connection, ids, delayed=delayed)
+            case PurgeMessages(queue, limit):
+                return tables.purge(connection, queue, limit)
             case StartConsuming(subscription):
                 self._subscriptions = [existing for existing in self._subscriptions if existing is not subscription] + [
                     subscription

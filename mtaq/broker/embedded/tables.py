@@ -64,6 +64,10 @@ _REMOVE_DELAYED, _REMOVE_READY = (
     f"DELETE FROM messages WHERE id IN (SELECT value FROM json_each(?)) AND {condition} RETURNING id"  # noqa: S608 - constants only
     for condition in _DELAYED_AND_READY_CONDITIONS
 )
+_LIST_DELAYED_IDS, _LIST_READY_IDS = (
+    f"SELECT id FROM messages WHERE queue = (SELECT id FROM queues WHERE name = ?) AND {condition} LIMIT ?"  # noqa: S608 - constants only
+    for condition in _DELAYED_AND_READY_CONDITIONS
+)
 _RUNG_COUNT = 23
 _RUNG_CASES = " ".join(f"WHEN left_s < {2 ** (rung + 1)} THEN {rung}" for rung in range(_RUNG_COUNT - 1))
 _COUNT_DELAYED = f"""
@@ -232,6 +236,14 @@ def remove(connection: sqlite3.Connection, ids: Iterable[int], *, delayed: bool)
     removed_rows = connection.execute(_REMOVE_DELAYED if delayed else _REMOVE_READY, (_to_json_array(ids),)).fetchall()
     connection.executemany("DELETE FROM contents WHERE id = ?", removed_rows)
     return len(removed_rows)
+
+
+def purge(connection: sqlite3.Connection, name: str, limit: int) -> int:
+    """Delete up to *limit* of a queue's ready messages, or else of its delayed ones; return the number deleted."""
+    for statement, delayed in ((_LIST_READY_IDS, False), (_LIST_DELAYED_IDS, True)):
+        if ids := [id_ for (id_,) in connection.execute(statement, (name, limit))]:
+            return remove(connection, ids, delayed=delayed)
+    return 0
 
 
 def depth(connection: sqlite3.Connection, name: str, now: float) -> QueueDepth | None:

@@ -30,6 +30,7 @@ from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.broker.rabbitmq.trim import QueueTrim
 from mtaq.broker.rabbitmq.unacked import UnackedInspector
 from mtaq.broker.rabbitmq.urgent import UrgentFirstConsumer, UrgentQueues
+from mtaq.model.errors import UnconfirmedPublish
 from mtaq.model.queue_message import (
     BrokerState,
     QueueDelivery,
@@ -181,6 +182,16 @@ class RabbitMQBroker:
         limit_bytes = MAX_INFLATION_RATIO * self._options.max_size_bytes
         trim = QueueTrim(queue, self._consume_link, self._topology, self._guard, limit_bytes=limit_bytes)
         return await trim.run(keep, is_expendable)
+
+    async def purge(self, queue: str) -> int:
+        """See ``Broker.purge``. The queues are purged in the order in which mail moves through them."""
+        if await self._topology.depth(queue) is None:
+            raise UnconfirmedPublish(f"queue {queue} does not exist")
+        names = [queue]
+        if await self._topology.has_ladder(queue):
+            rungs = [rung_name(queue, rung_number) for rung_number in reversed(range(RUNGS))]
+            names = [*rungs, urgent_queue(queue), queue, *await self._topology.host_queue_depths(queue)]
+        return sum([await self._topology.purge(name) for name in names])
 
     async def depths(self, queues: Sequence[str]) -> Mapping[str, QueueDepth | None]:
         """Return the depth of each queue, and of the urgent queue of each outbox.

@@ -38,6 +38,7 @@ _LOG = logging.getLogger(__name__)
 DELIVERY_LIMIT = 1_000_000
 
 _DECLARE_TIMEOUT_S = 60.0
+_PURGE_TIMEOUT_S = 300.0
 _CLOSE_TIMEOUT_S = 5.0
 
 #: RabbitMQ reports zero messages and consumers for a quorum queue that takes 250 ms to respond.
@@ -215,6 +216,10 @@ class Topology:
                 await _close_channel(channel)
         return True
 
+    async def has_ladder(self, queue: str) -> bool:
+        """Return whether *queue* is an outbox, which has delay queues and usually an urgent queue."""
+        return await self.has_exchange(rung_name(queue, 0))
+
     async def has_urgent_queue(self, outbox: str) -> bool | None:
         """Return whether *outbox* has an urgent queue, or ``None`` if it has no delay ladder.
 
@@ -262,6 +267,16 @@ class Topology:
                     depth = QueueDepth(reply.message_count or 0, reply.consumer_count or 0)
                     if depth.ready or depth.consumers or time.monotonic() - started_at < _UNRELIABLE_DEPTH_AFTER_S:
                         return depth
+
+    async def purge(self, queue: str) -> int:
+        """Delete the ready messages of one queue, and return their number; 0 if it does not exist."""
+        if await self.depth(queue, strict=True) is None:
+            return 0
+        with translate_errors(f"cannot purge queue {queue}"):
+            async with self._lock:
+                reply = await self._call_rpc(f"queue {queue!r}", Queue.Purge(queue=queue), _PURGE_TIMEOUT_S)
+        assert isinstance(reply, Queue.PurgeOk)
+        return reply.message_count or 0
 
     async def host_queue_depths(self, outbox: str) -> dict[str, QueueDepth]:
         """Return the depths of the host queues of *outbox*, including their urgent queues.
@@ -346,11 +361,11 @@ class Topology:
             return False
         return True
 
-    async def _call_rpc(self, subject: str, method: Frame) -> object:
+    async def _call_rpc(self, subject: str, method: Frame, timeout_s: float = RPC_TIMEOUT_S) -> object:
         if self._channel is None or self._channel.is_closed:  # an error closes its channel
             self._channel = await self._link.channel(confirms=False)
         try:
-            async with asyncio.timeout(RPC_TIMEOUT_S):
+            async with asyncio.timeout(timeout_s):
                 return await self._channel.rpc(method)
         except ChannelPreconditionFailed as error:
             raise TopologyMismatch(describe_mismatch(subject, str(error))) from error

@@ -8,10 +8,11 @@ import shlex
 import sys
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
-from mtaq.admin.purge import OlderThan, purge_queue
+from mtaq.admin.purge import MAX_TRACED_PURGE, OlderThan, is_traced_queue, purge_queue
 from mtaq.admin.scan import scan_all
 from mtaq.broker.port import Broker
 from mtaq.broker.requeue import QueuedMail
+from mtaq.broker.setup import get_result_queue_names
 from mtaq.cli.helpers import add_command, exit_with_usage_error, get_current_author
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker
@@ -86,10 +87,18 @@ def _copy_as_redelivered(message: ScannedMessage) -> QueueMessage:
     return copy_for_republish(message, SCAN.keep_headers(message.headers) | REDELIVERED_HEADER.write())
 
 
+def _may_purge_unread(settings: Settings, queue: str, count: int, *, confirmed_count: int | None) -> bool:
+    """Return whether the broker's own purge will do for a queue of *count* messages, rather than a scan."""
+    if confirmed_count is not None and count > confirmed_count and queue not in get_result_queue_names(settings):
+        return False  # the operator has not agreed to delete the new mail
+    return not is_traced_queue(settings, queue) or count > MAX_TRACED_PURGE
+
+
 def _run_purge(args: argparse.Namespace) -> int:
     needs_confirmation, started_at, user = not (args.yes or args.dry_run), utc_now(), get_current_author().name
     if needs_confirmation and not sys.stdin.isatty():
         exit_with_usage_error("queue purge", "cannot ask for confirmation without a terminal; use --yes or --dry-run")
+    is_selective = bool(args.matches) or args.older_than is not None or args.limit is not None
 
     def purge(*, dry_run: bool) -> dict[str, int]:
         selection = Selection(args)
@@ -99,7 +108,15 @@ def _run_purge(args: argparse.Namespace) -> int:
             exit_with_usage_error("queue purge", f"--older-than: {error}")
 
         async def operation(settings: Settings, broker: Broker) -> dict[str, int]:
-            progress = ProgressBar("scanned", await count_messages(broker, args.queue))
+            count = await count_messages(broker, args.queue)
+            if not is_selective and dry_run:
+                return {"looked-at": count, "deleted": count}
+            if not is_selective and _may_purge_unread(settings, args.queue, count, confirmed_count=args.limit):
+                count = await broker.purge(args.queue)
+                if is_traced_queue(settings, args.queue):
+                    print("mtaq: too many messages to record the purge in their traces", file=sys.stderr)
+                return {"looked-at": count, "deleted": count}
+            progress = ProgressBar("scanned", count)
 
             def select(message: ScannedMessage) -> bool:
                 progress.add(1)
@@ -121,7 +138,6 @@ def _run_purge(args: argparse.Namespace) -> int:
         return counts
 
     if needs_confirmation:
-        is_selective = args.matches or args.older_than is not None or args.limit is not None
         if is_selective:
             count = purge(dry_run=True)["deleted"]
         else:

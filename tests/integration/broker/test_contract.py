@@ -70,6 +70,17 @@ async def test_consumer_receives_published_body_and_properties_unchanged(broker:
     assert delivery.redelivered is False
 
 
+async def test_purge_counts_ready_urgent_and_delayed_messages_and_spares_other_queues(broker: Broker) -> None:
+    queue, other = await unique_queue(broker, ladder=True), await unique_queue(broker)
+    await asyncio.gather(*(broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S) for _ in range(300)))
+    await broker.publish(queue, queue_message(priority=9), timeout_s=MAX_WAIT_S)
+    await broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S, delay_s=4096)
+    await publish_all(broker, other, ["a", "b"])
+    assert [await broker.purge(name) for name in (queue, queue, other)] == [302, 0, 2]
+    with pytest.raises(UnconfirmedPublish):
+        await broker.purge(unique_name())
+
+
 async def test_unset_message_properties_arrive_as_empty_defaults(broker: Broker) -> None:
     queue = await unique_queue(broker)
     await broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S)

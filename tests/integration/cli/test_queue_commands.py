@@ -254,6 +254,14 @@ def test_queue_purge_needs_confirmation_and_deletes_only_matching_messages(cli: 
     assert cli.waiting(cli.outbox) == []
 
 
+def test_queue_purge_without_conditions_reports_what_the_broker_deleted(cli: QueueCli) -> None:
+    cli.publish(*(QueueMessage(body=b"{}", type=OUTBOX_TYPE) for _ in range(3)))
+    cli.run("move", cli.outbox, cli.other)
+    assert json.loads(cli.run("purge", cli.other, "--dry-run", "--json"))["deleted"] == 3
+    assert json.loads(cli.run("purge", cli.other, "--yes", "--json")) == {"looked-at": 3, "deleted": 3}
+    assert cli.waiting(cli.other) == []
+
+
 def test_queue_import_resets_arrival_time_and_drops_cancelled_by_header(cli: QueueCli) -> None:
     """Otherwise an earlier cancellation would stop a corrected export."""
     cli.publish(QueueMessage(body=b"{}", type=OUTBOX_TYPE, headers={"arrived": 1, "cancelled-by": "request"}))
