@@ -7,6 +7,7 @@ timeout, and every failure is a ``BrokerError``.
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, Protocol
@@ -125,6 +126,7 @@ class Broker(Protocol):
         destination: str | None = None,
         delayed: bool = False,
         limit: int | None = None,
+        max_held: float = math.inf,
         republish_headers: Mapping[str, bool] = NO_HEADERS,
     ) -> ScanCounts:
         """Call *select* on each queued message. A message that it returns replaces the original, with no delay.
@@ -139,6 +141,8 @@ class Broker(Protocol):
             destination: The queue for replacements; defaults to *queue*.
             delayed: Scan the delay queues of *queue* instead.
             limit: Maximum messages to examine.
+            max_held: RabbitMQ needs memory for each unselected message, and skips the rest of a queue or delay queue
+                after about this many.
             republish_headers: Headers for unselected messages that must be republished. RabbitMQ can hold a few hundred
                 thousand in place (millions if none are moved); the rest are republished to the back of the queue.
 

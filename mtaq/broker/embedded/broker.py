@@ -170,6 +170,7 @@ class EmbeddedBroker:
         destination: str | None = None,
         delayed: bool = False,
         limit: int | None = None,
+        max_held: float = math.inf,
         republish_headers: Mapping[str, bool] = NO_HEADERS,
     ) -> ScanCounts:
         """See ``Broker.scan``. Moves are atomic, so they never create duplicates."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
@@ -163,6 +164,7 @@ class RabbitMQBroker:
         destination: str | None = None,
         delayed: bool = False,
         limit: int | None = None,
+        max_held: float = math.inf,
         republish_headers: Mapping[str, bool] = NO_HEADERS,
     ) -> ScanCounts:
         """See ``Broker.scan``. The shortest delay queues are skipped, since they empty within seconds."""
@@ -171,6 +173,7 @@ class RabbitMQBroker:
             select=select,
             destination=destination,
             limit=limit,
+            max_held=max_held,
             republish_headers=republish_headers,
             limit_bytes=MAX_INFLATION_RATIO * self._options.max_size_bytes,
             unit_s=self._ladder_unit_s,

@@ -80,6 +80,7 @@ class ScanRequest:
     republish_headers: Mapping[str, bool]
     limit_bytes: int
     unit_s: float
+    max_held: float = math.inf
 
 
 class RabbitMQScannedMessage(NamedTuple):
@@ -307,6 +308,8 @@ class _Scan:
 
     async def _is_done(self, is_empty: Callable[[], Awaitable[bool]]) -> bool:
         if self._failure is not None or self._seen_count >= self._expected_count:
+            return True
+        if self.held_count >= self._request.max_held:
             return True
         last_delivery_at = self._last_delivery_at
         idle_s = self._loop.time() - last_delivery_at

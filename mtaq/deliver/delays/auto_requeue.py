@@ -33,6 +33,8 @@ POLL_S = 0.25
 #: The cooldown is this multiple of the last sweep's duration, with a minimum.
 COOLDOWN_FACTOR, MIN_COOLDOWN_S = 5.0, 2.0
 RETRY_S = 10.0
+#: Bounds RabbitMQ's memory. Parked mail behind this many other messages in a delay queue returns when it is due.
+MAX_HELD = 50_000
 
 
 class SweepLock:
@@ -167,7 +169,11 @@ class AutoRequeuer:
             if record.read_start_time() >= change_detected_at:
                 return MIN_COOLDOWN_S
             result = await self._broker.scan(
-                self._outbox, self._release_policy.select, delayed=True, republish_headers=REPUBLISH_HEADERS
+                self._outbox,
+                self._release_policy.select,
+                delayed=True,
+                max_held=MAX_HELD,
+                republish_headers=REPUBLISH_HEADERS,
             )
             record.write_start_time(started_at)
         duration_s = uptime_s() - started_at

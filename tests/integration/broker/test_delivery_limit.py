@@ -121,3 +121,11 @@ async def test_delayed_message_that_exceeds_rabbitmq_delivery_limit_is_released_
         assert bodies == [b"a"]
     finally:
         await asyncio.to_thread(rabbitmq.ctl, "clear_policy", queue)
+
+
+async def test_scan_skips_the_rest_of_a_delay_queue_once_it_holds_max_held_messages(broker: Broker) -> None:
+    queue, seen = await unique_queue(broker, ladder=True), list[ScannedMessage]()
+    publishes = (broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S, delay_s=4096) for _ in range(1500))
+    await asyncio.gather(*publishes, broker.publish(queue, queue_message(b"last"), timeout_s=MAX_WAIT_S, delay_s=1024))
+    await broker.scan(queue, seen.append, delayed=True, max_held=500)
+    assert (len(seen) < 1500, seen[-1].body) == (True, b"last")
