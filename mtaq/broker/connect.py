@@ -15,8 +15,8 @@ CONNECT_TIMEOUT_S = 15.0
 
 
 @contextlib.asynccontextmanager
-async def connection(settings: Settings) -> AsyncIterator[Broker]:
-    """Connect to the broker for the duration of the block.
+async def connection(settings: Settings, *, polls: bool = False) -> AsyncIterator[Broker]:
+    """Connect to the broker for the duration of the block. For *polls*, see ``create_broker``.
 
     Raises:
         BrokerUnavailable: The broker is unreachable.
@@ -25,7 +25,7 @@ async def connection(settings: Settings) -> AsyncIterator[Broker]:
 
     if not logging.getLogger().handlers:
         logging.getLogger().addHandler(logging.NullHandler())  # our errors already include the library's messages
-    broker = create_broker(settings, "command line")
+    broker = create_broker(settings, "command line", polls=polls)
     try:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):

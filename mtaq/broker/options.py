@@ -7,12 +7,20 @@ from typing import Literal
 
 from mtaq.broker.address import BrokerAddress
 
+#: The names that the manual gives to queues other than the outbox.
+USUAL_PLAIN_QUEUES = frozenset(
+    ("inbox", "local", "reports", "refused", "results", "success", "failure", "retry", "feedback", "dead")
+)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerOptions:
-    """Broker settings other than queue names.
+    """Broker settings.
 
     The embedded queue uses only ``addresses``, ``declare``, ``max_priority`` and ``max_size_bytes``.
+
+    RabbitMQ logs an error whenever it is asked about something that does not exist, so the last three attributes say
+    what need not be looked for.
 
     Attributes:
         addresses: The parsed ``rabbitmq-address``.
@@ -32,6 +40,10 @@ class BrokerOptions:
         settle_within_s: Maximum delay for batching acks; 0 sends them immediately. Use only if the consumer detects
             redeliveries.
         name: The connection name shown in RabbitMQ's management UI.
+        plain_queues: Queues that are no relay's outbox, and so have no delay, urgent or host queues.
+        has_host_queues: Whether the relay may be a cluster.
+        polled_outbox: Set by a process that polls depths for display. It does not look for other relays' delay
+            queues, or for host queues beyond an unused one.
     """
 
     addresses: BrokerAddress
@@ -50,3 +62,6 @@ class BrokerOptions:
     connect_timeout_s: float = 10.0
     settle_within_s: float = 0.0
     name: str = "mtaq"
+    plain_queues: frozenset[str] = USUAL_PLAIN_QUEUES
+    has_host_queues: bool = True
+    polled_outbox: str | None = None

@@ -8,7 +8,9 @@ from collections.abc import Iterable
 
 from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import EmbeddedAddress, parse_addresses
+from mtaq.broker.consumer_status import status_exchange
 from mtaq.broker.health import MAX_RECONNECT_DELAY_S, MIN_RECONNECT_DELAY_S, PROBE_QUEUE, OutageLog, connect_with_retry
+from mtaq.broker.options import USUAL_PLAIN_QUEUES
 from mtaq.broker.port import Broker
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TopologyMismatch
@@ -21,6 +23,7 @@ MIN_QUORUM_MEMBERS = 3
 
 #: Wait after declaring: a node killed within a second of creating a quorum queue restarts with it empty.
 POST_DECLARE_DELAY_S = 3.0
+_STATUS_EXCHANGE_TIMEOUT_S = 2.0
 
 
 def is_embedded(settings: Settings) -> bool:
@@ -28,9 +31,14 @@ def is_embedded(settings: Settings) -> bool:
     return isinstance(parse_addresses(",".join(settings.queues.rabbitmq_address)), EmbeddedAddress)
 
 
-def create_broker(settings: Settings, name: str, *, settle_within_s: float = 0.0) -> Broker:
-    """Create an unconnected broker; *name* appears in RabbitMQ's management UI."""
+def create_broker(settings: Settings, name: str, *, settle_within_s: float = 0.0, polls: bool = False) -> Broker:
+    """Create an unconnected broker; *name* appears in RabbitMQ's management UI.
+
+    *polls* is for callers that read depths regularly; see ``BrokerOptions.polled_outbox``.
+    """
     queues = settings.queues
+    # The other configured queues, such as the inbox, may be the outbox of another relay.
+    plain_queues = {queues.rabbitmq_dead, queues.rabbitmq_refused or "", *get_result_queue_names(settings)}
     return open_broker(
         BrokerOptions(
             addresses=parse_addresses(",".join(queues.rabbitmq_address)),
@@ -48,6 +56,9 @@ def create_broker(settings: Settings, name: str, *, settle_within_s: float = 0.0
             heartbeat_s=queues.rabbitmq_heartbeat,
             settle_within_s=settle_within_s,
             name=f"mtaq {name} on {settings.process.server_id}",
+            plain_queues=(USUAL_PLAIN_QUEUES | plain_queues) - {queues.rabbitmq_outbox},
+            has_host_queues=not settings.database_address.startswith("sqlite:"),
+            polled_outbox=queues.rabbitmq_outbox if polls else None,
         )
     )
 
@@ -168,6 +179,9 @@ async def prepare_queues(settings: Settings, events: EventLog) -> None:
                     await broker.declare([PROBE_QUEUE])
                 with contextlib.suppress(BrokerError):  # so is the registry, which scripts may not be allowed to create
                     await broker.register_queues(())
+                with contextlib.suppress(BrokerError):  # these would be missing without a script that uses mtaq.client
+                    for queue in get_script_queue_names(settings):
+                        await broker.broadcast(status_exchange(queue), b"", timeout_s=_STATUS_EXCHANGE_TIMEOUT_S)
             break
         except BrokerUnavailable as error:
             outage_log.record_down(broker, str(error))

@@ -26,7 +26,7 @@ async def check_broker(settings: Settings) -> AsyncIterator[Finding]:
         return
     names = [spec.name for spec in required_queues(settings)]
     try:
-        async with connection(settings) as broker:
+        async with connection(settings, polls=True) as broker:
             yield Finding(OK, f"connected to {broker.node}")
             depths = await broker.depths(names)
             for finding in (

@@ -39,7 +39,6 @@ from mtaq.model.queue_message import (
     QueueSpec,
     ScanCounts,
     ScannedMessage,
-    get_parent_outbox,
     urgent_queue,
 )
 
@@ -203,15 +202,13 @@ class RabbitMQBroker:
         """
         depths: dict[str, QueueDepth | None] = {}
         for queue in queues:
-            if get_parent_outbox(queue) is not None:  # polled often, and has no queues of its own to look for
-                depths[queue] = await self._topology.depth(queue)
-                continue
-            depth = depths[queue] = await self._fetch_depth(queue)
-            if depth is not None and await self._topology.has_exchange(rung_name(queue, 0)):
-                host_depths = await self._topology.host_queue_depths(queue)
-                depths[queue] = replace(
-                    depth, ready=depth.ready + sum(host_depth.ready for host_depth in host_depths.values())
-                )
+            depth = depths[queue] = await self._topology.depth(queue)
+            if depth is not None and await self._topology.has_ladder(queue):
+                is_poll = self._options.polled_outbox is not None
+                delayed = await self._count_delayed(queue)
+                host_depths = await self._topology.host_queue_depths(queue, stop_at_unused=is_poll)
+                ready = depth.ready + sum(host_depth.ready for host_depth in host_depths.values())
+                depths[queue] = replace(depth, ready=ready, delayed=delayed)
                 depths[urgent_queue(queue)] = await self._topology.depth(urgent_queue(queue))
         return depths
 
@@ -228,10 +225,7 @@ class RabbitMQBroker:
         depth = await self._topology.depth(queue)
         return None if depth is None else await self._unacked_inspector.inspect(queue, depth)
 
-    async def _fetch_depth(self, queue: str) -> QueueDepth | None:
-        depth = await self._topology.depth(queue)
-        if depth is None:
-            return None
+    async def _count_delayed(self, queue: str) -> dict[int, int]:
         delayed: dict[int, int] = {}
         for rung_number in range(RUNGS):
             rung_depth = await self._topology.depth(rung_name(queue, rung_number))
@@ -239,7 +233,7 @@ class RabbitMQBroker:
                 break
             if rung_depth.ready:
                 delayed[rung_number] = rung_depth.ready
-        return replace(depth, delayed=delayed)
+        return delayed
 
     def describe_consumer_failure(self, queue: str) -> str:
         """See ``Broker.describe_consumer_failure``."""

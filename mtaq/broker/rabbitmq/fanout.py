@@ -68,7 +68,7 @@ class FanoutSubscription:
         self._exchange = exchange
         self._on_broadcast = on_broadcast
         self._logged_causes: set[type] = set()
-        self._names_queue = False  # for a user who may not use the names that the broker generates
+        self._names_queue = True  # false for a user who may use only the names that the broker generates
         self._tasks = BackgroundTasks()
         self._tasks.keep_running(self._run)
 
@@ -84,7 +84,7 @@ class FanoutSubscription:
             except BrokerUnavailable as error:
                 if isinstance(error.__cause__, ChannelAccessRefused):
                     self._names_queue = not self._names_queue
-                    if self._names_queue:
+                    if not self._names_queue:
                         continue
                 if self._link.is_up:
                     delay_s = _REJECTED_RETRY_DELAY_S

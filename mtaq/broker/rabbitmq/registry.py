@@ -45,6 +45,7 @@ _ARGUMENTS: dict[str, str | int] = {
 }
 _TIMEOUT_S, _READ_TIMEOUT_S = 5.0, 120.0
 _POLL_INTERVAL_S = 0.02
+_MAX_MISSING_INTERVAL_S = 86_400.0
 #: How long a listing is reused; longer if the delivery count could not be reset, since a policy may limit it.
 _CACHE_S, _CACHE_AFTER_FAILED_WRITE_S = 15.0, 900.0
 
@@ -67,7 +68,8 @@ class QueueRegistry:
         self._spare_publisher = Publisher(spare_link, self._topology, options, unit_s=1.0)
         self._read_lock = asyncio.Lock()  # the lock queue excludes only other connections
         self._cached_names: list[str] = []
-        self._cached_until = -math.inf
+        self._cached_until = self._missing_until = -math.inf
+        self._missing_interval_s = 4.0
 
     async def register(self, names: Collection[str]) -> None:
         """See ``Broker.register_queues``."""
@@ -84,12 +86,17 @@ class QueueRegistry:
     async def read(self, *, allow_cached: bool) -> list[str]:
         """See ``Broker.list_queues``."""
         async with self._read_lock:
+            if allow_cached and time.monotonic() < self._missing_until:
+                return []
             try:
                 depth = await self._topology.depth(REGISTRY_QUEUE, strict=True)
             except AccessRefused:  # newer versions don't tell a restricted user whether a queue exists
+                depth = None
+            if depth is None:  # RabbitMQ has logged an error, so ask less and less often
+                self._missing_until = time.monotonic() + self._missing_interval_s
+                self._missing_interval_s = min(self._missing_interval_s * 4, _MAX_MISSING_INTERVAL_S)
                 return []
-            if depth is None:
-                return []
+            self._missing_until = -math.inf
             if not allow_cached or time.monotonic() >= self._cached_until:
                 self._cached_until = time.monotonic() + _CACHE_S
                 await self._consume_link.open()

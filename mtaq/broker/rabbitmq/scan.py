@@ -144,7 +144,7 @@ class QueueScanner:
         depth = await self._topology.depth(request.queue)
         if depth is None:
             raise UnconfirmedPublish(f"queue {request.queue} does not exist")
-        if not await self._topology.has_exchange(rung_name(request.queue, 0)):
+        if not await self._topology.has_ladder(request.queue):
             return await self._scan_queues(request, {request.queue: depth}, ScanCounts())
         urgent_queue_name = urgent_queue(request.queue)
         depths = {urgent_queue_name: await self._topology.depth(urgent_queue_name), request.queue: depth}

@@ -30,7 +30,7 @@ from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.ladder import build_rungs, rung_name, urgent_binding_key
 from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S, AmqpLink, translate_errors
 from mtaq.model.errors import AccessRefused, TopologyMismatch
-from mtaq.model.queue_message import QueueDepth, QueueSpec, host_queue, urgent_queue
+from mtaq.model.queue_message import QueueDepth, QueueSpec, get_parent_outbox, host_queue, urgent_queue
 
 _LOG = logging.getLogger(__name__)
 
@@ -218,7 +218,11 @@ class Topology:
 
     async def has_ladder(self, queue: str) -> bool:
         """Return whether *queue* is an outbox, which has delay queues and usually an urgent queue."""
-        return await self.has_exchange(rung_name(queue, 0))
+        return self._may_be_outbox(queue) and await self.has_exchange(rung_name(queue, 0))
+
+    def _may_be_outbox(self, queue: str) -> bool:
+        is_plain = queue in self._options.plain_queues or get_parent_outbox(queue) is not None
+        return not is_plain and self._options.polled_outbox in (None, queue)
 
     async def has_urgent_queue(self, outbox: str) -> bool | None:
         """Return whether *outbox* has an urgent queue, or ``None`` if it has no delay ladder.
@@ -226,6 +230,8 @@ class Topology:
         The check is an idempotent bind, because delayed urgent mail would be unroutable if the queue existed but was
         not bound.
         """
+        if not self._may_be_outbox(outbox):
+            return None
         with translate_errors(f"cannot check the urgent queue of {outbox}"):
             async with self._lock:
                 try:
@@ -278,12 +284,15 @@ class Topology:
         assert isinstance(reply, Queue.PurgeOk)
         return reply.message_count or 0
 
-    async def host_queue_depths(self, outbox: str) -> dict[str, QueueDepth]:
+    async def host_queue_depths(self, outbox: str, *, stop_at_unused: bool = False) -> dict[str, QueueDepth]:
         """Return the depths of the host queues of *outbox*, including their urgent queues.
 
-        AMQP cannot list queues, but these are numbered without gaps, so no database is needed to find them.
+        AMQP cannot list queues, but these are numbered without gaps, so no database is needed to find them. The last
+        one is a spare, so *stop_at_unused* avoids asking for a missing queue. It can miss mail while no host runs.
         """
         depths: dict[str, QueueDepth] = {}
+        if not self._options.has_host_queues:
+            return depths
         with contextlib.suppress(AccessRefused):  # this user cannot have declared or consumed them either
             for host_number in itertools.count(1):
                 queue = host_queue(outbox, host_number)
@@ -292,12 +301,14 @@ class Topology:
                 if (urgent_depth := await self.depth(urgent_queue(queue))) is not None:
                     depths[urgent_queue(queue)] = urgent_depth
                 depths[queue] = depth
+                if stop_at_unused and not depth.consumers and not depth.ready:
+                    break
         return depths
 
     async def _create_queue(self, plan: TopologyPlan) -> bool:
         was_created = False
         for queue in plan.queues:
-            was_created |= not await self._exists(Queue.Declare(queue=queue.name, passive=True))
+            was_created = was_created or not await self._exists(Queue.Declare(queue=queue.name, passive=True))
             await self._declare_queue(queue)
         for exchange in plan.exchanges:
             await self._call_rpc(

@@ -20,6 +20,8 @@ from mtaq.runtime.tasks import cancel_and_wait
 
 #: How often to check whether a missing urgent queue has been created.
 RECHECK_INTERVAL_S = 60.0
+#: The same for a queue that twice was not an outbox. RabbitMQ logs each such check as an error.
+_PLAIN_RECHECK_INTERVAL_S = 86_400.0
 _RETRY_DELAY_S = 1.0
 
 
@@ -42,7 +44,10 @@ class UrgentQueues:
             async with self._lookup_lock:  # coalesce concurrent cache misses
                 cached_result = self._get_cached(queue)
                 if cached_result is None:
-                    cached_result = await self._topology.has_urgent_queue(queue), time.monotonic() + RECHECK_INTERVAL_S
+                    exists = await self._topology.has_urgent_queue(queue)
+                    was_plain = queue in self._cache and self._cache[queue][0] is None
+                    interval_s = _PLAIN_RECHECK_INTERVAL_S if exists is None and was_plain else RECHECK_INTERVAL_S
+                    cached_result = exists, time.monotonic() + interval_s
                     self._cache[queue] = cached_result
         return cached_result[0]
 

@@ -36,7 +36,7 @@ class QueueMonitor:
 
     def __init__(self, settings: Settings, pace: Pace | None = None) -> None:
         self._pace = pace if pace is not None else Pace()
-        self.broker: Broker = create_broker(settings, "console")
+        self.broker: Broker = create_broker(settings, "console", polls=True)
         self.depths: Mapping[str, QueueDepth | None] = {}
         self.unavailable_since: float | None = None
         self.last_error = ""

@@ -65,6 +65,7 @@ class ClusterHosts:
         self.on_available: Callable[[], None] = lambda: None
         self._outbox = settings.queues.rabbitmq_outbox
         self._prefetch = settings.queues.rabbitmq_qos
+        self._declares_spare = settings.queues.rabbitmq_declare
         self._server_id = settings.process.server_id
         self._owners = owners
         self._lease = lease
@@ -204,8 +205,11 @@ class ClusterHosts:
         self._saved_at = time.monotonic()
 
     async def _declare_queues(self) -> None:
-        """Declare this host's queues and all lower-numbered ones, because scans stop at the first missing number."""
-        queues = [host_queue(self._outbox, queue_number) for queue_number in range(1, self.number + 1)]
+        """Declare this host's queues and all lower-numbered ones, because scans stop at the first missing number.
+
+        The next number is a spare, at which polls can stop without making RabbitMQ log an error.
+        """
+        queues = [host_queue(self._outbox, queue_number) for queue_number in range(1, self.number + 2)]
         specs = [
             QueueSpec(name=name, dead_letter_to=self._outbox, ttl_s=HOST_QUEUE_TTL_S)
             for queue in queues
@@ -213,15 +217,18 @@ class ClusterHosts:
         ]
         holders = self._ownership.holders
         try:
-            is_new = await self._broker.declare(specs)
+            is_new = await self._broker.declare(specs[:-2])
         except BrokerUnavailable:
             return
         except TopologyMismatch as error:
             self._queue_problem = f"cannot use its queue: {error}"
             if self._queue_problem != self._logged_problem and any(holder.number != self.number for holder in holders):
                 self._logged_problem = self._queue_problem
-                self._events.write(DELIVERY_NO_HOST_QUEUE, queue=queues[-1], reason=str(error))
+                self._events.write(DELIVERY_NO_HOST_QUEUE, queue=queues[-2], reason=str(error))
         else:
+            if self._declares_spare:
+                with contextlib.suppress(BrokerError, TopologyMismatch):
+                    await self._broker.declare(specs[-2:])
             # Another worker may have created the queues a moment ago.
             if is_new or all(holder.problem for holder in holders if holder.number == self.number):
                 await asyncio.sleep(POST_DECLARE_DELAY_S)

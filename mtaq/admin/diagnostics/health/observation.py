@@ -165,7 +165,11 @@ async def _read_depths(settings: Settings) -> QueueStatus:
         if directory is not None and not directory.exists():  # connecting would create it
             return QueueStatus({})
         # The outer timeout ends the wait for a hung broker to confirm that the connection is closed.
-        async with asyncio.timeout(TIMEOUT_S + 1), asyncio.timeout(TIMEOUT_S), connection(settings) as broker:
+        async with (
+            asyncio.timeout(TIMEOUT_S + 1),
+            asyncio.timeout(TIMEOUT_S),
+            connection(settings, polls=True) as broker,
+        ):
             depths |= await broker.depths([spec.name for spec in required_queues(settings)])
             depths |= await inspect_script_queues(settings, broker)
     except (MtaqError, OSError) as error:
