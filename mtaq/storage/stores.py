@@ -126,6 +126,10 @@ class Stores:
         """Open the table of which host owns each source IP; ``None`` if the relay is limited to one host."""
         return None
 
+    def open_database(self) -> SharedDatabase | None:
+        """Open the cluster's database for a diagnostic query; ``None`` if there is no cluster."""
+        return None
+
     def _own(self, store: _StoreT) -> _StoreT:
         self._stores.append(store)
         self._exit_stack.push_async_callback(store.close)
@@ -189,3 +193,7 @@ class SharedStores(Stores):
         """See ``Stores.open_ip_owners``."""
         relay = relay_name(self._settings)
         return None if relay is None else IpOwners(self._database, relay)
+
+    def open_database(self) -> SharedDatabase | None:
+        """See ``Stores.open_database``."""
+        return self._database

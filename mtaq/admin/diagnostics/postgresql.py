@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 
 from mtaq.admin.diagnostics.finding import OK, WARNING, Finding
 from mtaq.config import Settings
-from mtaq.rules.engine import sqlite_path
 from mtaq.storage import catalogue
-from mtaq.storage.postgresql.database import MAX_CONNECTIONS, DatabaseUnavailable, SharedDatabase
+from mtaq.storage.postgresql.database import MAX_CONNECTIONS, DatabaseUnavailable
+from mtaq.storage.stores import open_stores
 
 #: The pool, the rules, and the feedback records or, in a console, the history.
 CONNECTIONS_PER_PROCESS = MAX_CONNECTIONS + 2
@@ -36,21 +36,20 @@ def estimate_connections(*, workers: int, supervisors: int, consoles: int) -> in
 
 async def check_connection_limit(settings: Settings) -> AsyncIterator[Finding]:
     """Compare the limit with an estimate. Only delivery workers register, so each stands for an SMTP worker too."""
-    if sqlite_path(settings.database_address) is not None:
-        return
-    database, delivery_workers, hosts = SharedDatabase(settings.database_address), 0, 0
+    delivery_workers, hosts = 0, 0
     try:
-        async with database.transaction() as connection:
-            cursor = await connection.execute(_READ_LIMIT, [catalogue.CLUSTER_PROCESSES.tables[0].name])
-            [(backend_pid, limit, has_table)] = await cursor.fetchall()
-            if backend_pid != connection.info.backend_pid:  # a pooler makes up the ID, and has a limit of its own
+        async with open_stores(settings) as stores:
+            if (database := stores.open_database()) is None:
                 return
-            if has_table:
-                [(delivery_workers, hosts)] = await (await connection.execute(_COUNT_WORKERS)).fetchall()
+            async with database.transaction() as connection:
+                cursor = await connection.execute(_READ_LIMIT, [catalogue.CLUSTER_PROCESSES.tables[0].name])
+                [(backend_pid, limit, has_table)] = await cursor.fetchall()
+                if backend_pid != connection.info.backend_pid:  # a pooler makes up the ID, and has a limit of its own
+                    return
+                if has_table:
+                    [(delivery_workers, hosts)] = await (await connection.execute(_COUNT_WORKERS)).fetchall()
     except DatabaseUnavailable:
         return  # the health assessment reports this
-    finally:
-        await database.close()
     workers, hosts = 2 * (delivery_workers or settings.process.smtp_threads), max(hosts, 1)
     consoles = hosts if settings.console.www_port else 0
     needed = estimate_connections(workers=workers, supervisors=2 * hosts, consoles=consoles)
