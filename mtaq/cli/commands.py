@@ -39,6 +39,9 @@ COMMAND_GROUPS: dict[str, dict[str, CliCommand]] = {
         "receive": CliCommand("mtaq.cli.run", "run only the inbound SMTP server"),
         "deliver": CliCommand("mtaq.cli.run", "run only outbound delivery"),
         "console": CliCommand("mtaq.cli.console", "run only the web console"),
+        "script": CliCommand(
+            "mtaq.cli.script", "call a Python file's handle function for each inbox message, or try it on a saved one"
+        ),
         "reload": CliCommand("mtaq.cli.instance", "reload the configuration of the running instance"),
     },
     "Monitoring and queues": {

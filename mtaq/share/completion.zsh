@@ -43,6 +43,7 @@ _shtab_mtaq_commands() {
     rewrite:'rewrite addresses, tags and properties before delivery'
     route:'send selected mail through named smarthosts, directly, or to an LMTP server'
     run:'receive and deliver mail until stopped'
+    script:'call a Python file'"'"'s handle function for each inbox message, or try it on a saved one'
     send:'submit a message from standard input (sendmail-compatible)'
     sender:'set allowed senders and quotas for SMTP AUTH users and API tokens'
     show:'show current queues, destination sites and connections'
@@ -2272,6 +2273,21 @@ _shtab_mtaq_run_options=(
 # guard to ensure default positional specs are added only once per session
 _shtab_mtaq_run_defaults_added=0
 
+_shtab_mtaq_script_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--queue[read this queue instead of the inbox\; returning then only acknowledges]:NAME:"
+  "--workers[handle N messages at once\; default\: 1]:N:"
+  "--reload[load the script again whenever it is edited]"
+  "--try[show what the script would do to this message (- for standard input), and send nothing]:MAIL.eml:"
+  "--from[with --try\: the envelope sender\; default\: From]:ADDRESS:"
+  "*--to[with --try\: a recipient\; may be repeated\; default\: To, Cc and Bcc]:ADDRESS:"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  ":a Python file that defines handle(message):_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_script_defaults_added=0
+
 _shtab_mtaq_send_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
   {-f,-r}"[envelope sender\; \<\> for the null sender\; default\: user\@host]:ADDRESS:"
@@ -2933,6 +2949,7 @@ _shtab_mtaq() {
         rewrite) _shtab_mtaq_rewrite ;;
         route) _shtab_mtaq_route ;;
         run) _arguments -C -s $_shtab_mtaq_run_options ;;
+        script) _arguments -C -s $_shtab_mtaq_script_options ;;
         send) _arguments -C -s $_shtab_mtaq_send_options ;;
         sender) _shtab_mtaq_sender ;;
         show) _shtab_mtaq_show ;;

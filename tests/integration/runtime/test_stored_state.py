@@ -9,6 +9,8 @@ import re
 import smtplib
 import sqlite3
 import ssl
+import subprocess
+import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -196,6 +198,7 @@ def exercised_relay(directory: Path, address: str, **options: object):
         use_spool(directories[Location.SPOOL], directories[Location.FAILED_SPOOL])
         use_console(relay, token)
         use_outbox(relay, sink, provider)
+        use_script(relay, directory / "script.py")
         yield relay, Inventory(relay, directories)
 
 
@@ -261,6 +264,20 @@ def use_outbox(relay: Relay, sink: Sink, provider: ProviderSink) -> None:
             queue,
         )
     run(relay, "cancel", "tag:spring", "--yes")
+
+
+def use_script(relay: Relay, path: Path) -> None:
+    """Run ``mtaq script`` until it has handled a message, and so has declared its queues."""
+    marker = path.with_suffix(".ran")
+    path.write_text(f"def handle(message):\n    open({str(marker)!r}, 'w').close()\n    message.discard()\n")
+    with connect(str(relay.options["rabbitmq-address"])) as queues:
+        queues.publish("inbox", {"recipient": "bob@example.com", "mime": "Subject: hi\r\n\r\nhi\r\n"})
+    command = [sys.executable, "-m", "mtaq", "script", str(path), "--config", str(relay.configuration)]
+    with subprocess.Popen(command) as script:
+        try:
+            wait_until(marker.exists, "the script")
+        finally:
+            script.terminate()
 
 
 def check(relay: Relay, inventory: Inventory, expected: set[tuple[str, str]]) -> None:
