@@ -39,6 +39,7 @@ from mtaq.model.amqp_headers import (
 from mtaq.model.copies import format_amqp_id
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, ScanCounts, ScannedMessage, copy_for_republish
+from mtaq.model.script_decision import is_held
 from mtaq.model.times import to_unix_ms, utc_now
 from mtaq.rules.audit_log import Author
 from mtaq.rules.cancellations import ANY_RECIPIENT, Cancellation, Receipt, Target, read_receipts, save_cancellation
@@ -69,8 +70,8 @@ _SUBJECT_CAUTION = "A negated word or subject spares all mail whose subject is m
 
 CancelMode = Literal["count", "preview", "cancel"]
 CancelResult = Literal["cancelled", "deleted", "consumed", "unconfirmed", "not_queued"]
-"""``deleted`` is for dead letters. ``consumed``: a script took the message. ``unconfirmed``: it is in no queue, so it
-may be in transmission. Both are cancelled unless their attempt has begun."""
+"""``deleted`` is for dead letters and held mail. ``consumed``: a script took the message. ``unconfirmed``: it is in no
+queue, so it may be in transmission. Both are cancelled unless their attempt has begun."""
 
 
 class CancelRequest(NamedTuple):
@@ -308,11 +309,18 @@ class _Canceller:
             self._has_unfinished_script |= bool(depth.unacked or (depth.consumers and depth.unacked_ids is None))
 
     async def scan_dead_letters(self, *, should_delete: bool) -> None:
-        """Find the selected dead letters, or exempt all dead letters from a request for waiting mail."""
-        cancellation = self._build_cancellation("failed")
+        """Find the selected dead letters, or exempt all dead letters from a request for waiting mail.
 
-        def visit(message: ScannedMessage) -> Removal | None:
-            candidate = Candidate(message)
+        Held mail is deleted like a dead letter, but is selected as waiting mail.
+        """
+        for_waiting, for_failed = self._build_cancellation(), self._build_cancellation("failed")
+        outcome = self._request.outcome
+
+        def visit(message: ScannedMessage) -> QueueMessage | Removal | None:
+            is_waiting = is_held(message.body)
+            if outcome == "waiting" and not is_waiting:
+                return exempt(message) if should_delete else None
+            candidate, cancellation = Candidate(message), for_waiting if is_waiting else for_failed
             if message.type in NON_MAIL_TYPES or not candidate.matches(cancellation):
                 return None
             if candidate.arrived_ms is None and self._was_queued_later(message):
@@ -323,16 +331,13 @@ class _Canceller:
         def exempt(message: ScannedMessage) -> QueueMessage | None:
             """Move the arrival past the cutoff, or the condition would stop the message when it is requeued."""
             candidate = Candidate(message)
-            if candidate.arrived_ms is None or self._was_queued_later(message) or not candidate.matches(cancellation):
+            if candidate.arrived_ms is None or self._was_queued_later(message) or not candidate.matches(for_waiting):
                 return None
-            headers = SCAN.keep_headers(message.headers) | ARRIVED_HEADER.write(cancellation.cutoff_ms + 1)
+            headers = SCAN.keep_headers(message.headers) | ARRIVED_HEADER.write(for_waiting.cutoff_ms + 1)
             return copy_for_republish(message, headers)
 
-        if self._request.outcome in ("all", "failed"):
+        if outcome in ("all", "failed", "waiting"):
             await self._broker.scan(self._queues.rabbitmq_dead, visit)
-        elif self._request.outcome == "waiting" and should_delete:
-            cancellation = self._build_cancellation()
-            await self._broker.scan(self._queues.rabbitmq_dead, exempt)
 
     @property
     def _stops_unlisted_mail(self) -> bool:

@@ -23,6 +23,7 @@ from mtaq.model.queue_message import (
     copy_for_republish,
     is_outbox_subqueue,
 )
+from mtaq.model.script_decision import is_held
 from mtaq.model.times import to_unix_ms, utc_now
 
 #: Message types that must never enter the outbox. They are dead-lettered when their own queue rejects them.
@@ -42,7 +43,8 @@ async def requeue_dead(
 ) -> ScanCounts:
     """Requeue the dead letters that the *should_requeue* callback accepts. A dry run calls it but moves nothing.
 
-    With *renew*, they get a new lifetime, and earlier cancellations no longer apply to them.
+    Held mail is left alone. With *renew*, the dead letters get a new lifetime, and earlier cancellations no longer
+    apply to them.
 
     Raises:
         BadMessage: *source* is the outbox itself.
@@ -62,7 +64,7 @@ async def requeue_dead(
                 destinations.append(origin_queue)
             return None
         is_result = message.type in NON_MAIL_TYPES or is_returned_result(message.headers)
-        if (origin_queue == outbox and is_result) or not should_requeue(message):
+        if (origin_queue == outbox and is_result) or is_held(message.body) or not should_requeue(message):
             return None
         selected_count += 1
         return None if dry_run else prepare_copy(message)

@@ -22,7 +22,6 @@ from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, ScannedMessage, 
 from mtaq.model.script_decision import (
     ScriptDecision,
     find_decision,
-    is_held,
     read_transaction_id,
     to_single_line,
     without_decision,
@@ -91,13 +90,6 @@ async def list_held(broker: Broker, settings: Settings) -> list[HeldMail]:
     return list(copies)
 
 
-async def count_held(broker: Broker, settings: Settings, limit: int) -> int:
-    """Return how many of the first *limit* messages in the dead-letter queue are held."""
-    flags: list[bool] = []
-    await broker.scan(settings.queues.rabbitmq_dead, lambda message: flags.append(is_held(message.body)), limit=limit)
-    return sum(flags)
-
-
 async def release_held(
     broker: Broker,
     settings: Settings,
@@ -120,14 +112,14 @@ async def release_held(
     """
     decision = None if rejection is None else ScriptDecision("reject", to_single_line(rejection) or DEFAULT_REJECTION)
     queues, wanted_ids, started_at = settings.queues, set(ids), utc_now()  # before any delivery event
-    copies: dict[HeldMail, None] = {}
+    copies: dict[HeldMail, str] = {}  # the AMQP message_id that all duplicates of a copy get, so that one is sent
 
     def visit(message: ScannedMessage) -> QueueMessage | None:
         held = HeldMail.from_message(message)
         if held is None or wanted_ids.isdisjoint(held.ids) or not is_allowed(held):
             return None
-        copies[held] = None
-        return None if dry_run else _copy_for_release(message, decision)
+        amqp_id = copies.setdefault(held, message.publish_id)
+        return None if dry_run else replace(_copy_for_release(message, decision), publish_id=amqp_id or None)
 
     for _ in range(_MAX_SCANS):
         previous_count = len(copies)
@@ -161,7 +153,7 @@ def find_unknown_ids(ids: Collection[str], copies: Collection[HeldMail]) -> list
 
 
 def _copy_for_release(message: ScannedMessage, decision: ScriptDecision | None) -> QueueMessage:
-    """Copy held mail with a new lifetime. It keeps its AMQP ``message_id``, so a duplicate is not sent twice."""
+    """Copy held mail with a new lifetime, and with *decision* in place of the script's."""
     properties = without_decision(QueuedMail(message).properties)
     for name in _LIFETIME_PROPERTIES:
         properties.pop(name, None)

@@ -17,6 +17,7 @@ from mtaq.config import Settings
 from mtaq.config.values import parse_fractional_seconds
 from mtaq.model.copies import identify
 from mtaq.model.queue_message import RESULT_TYPE, ScanCounts, ScannedMessage
+from mtaq.model.script_decision import is_held
 from mtaq.model.times import parse_time, utc_now
 from mtaq.storage.history.fields import describe_envelope
 from mtaq.telemetry.event_types import MESSAGE_PURGED
@@ -89,12 +90,16 @@ async def purge_queue(
     user: str,
     dry_run: bool,
 ) -> ScanCounts:
-    """Delete the messages that *select* accepts, and record that in the history. A dry run only calls *select*."""
+    """Delete the messages that *select* accepts, and record that in the history. A dry run only calls *select*.
+
+    Held mail in the dead-letter queue is left alone.
+    """
+    spares_held_mail = queue == settings.queues.rabbitmq_dead
     is_mail_queue = is_traced_queue(settings, queue)
     purged_records: list[Record] = []
 
     def remove_if_selected(message: ScannedMessage) -> Removal | None:
-        if not select(message) or dry_run:
+        if (spares_held_mail and is_held(message.body)) or not select(message) or dry_run:
             return None
         if is_mail_queue and message.type != RESULT_TYPE:
             mail = QueuedMail(message)

@@ -69,6 +69,10 @@ COMMAND_GROUPS: dict[str, dict[str, CliCommand]] = {
         "requeue": CliCommand(
             "mtaq.cli.queue.requeue", "move dead letters back to the outbox, or to the script that rejected them"
         ),
+        "release": CliCommand(
+            "mtaq.cli.queue.release",
+            "list, deliver or reject the mail that a script holds; exits with 1 if an ID is not held",
+        ),
         "resend": CliCommand(
             "mtaq.cli.queue.resend", "resend delivered or failed messages, if their content was retained"
         ),

@@ -33,8 +33,9 @@ from mtaq.console.pace import Pace
 from mtaq.console.pages.forms import format_command, format_error, parse_arguments
 from mtaq.console.problems import FieldError
 from mtaq.console.queues.actions import flush, requeue
+from mtaq.console.queues.held import release
 from mtaq.console.queues.monitor import QueueMonitor
-from mtaq.console.queues.overview import build_queue_list, group_dead_letters
+from mtaq.console.queues.overview import DeadLetterSample, build_queue_list, group_dead_letters
 from mtaq.console.queues.preview import read_queue
 from mtaq.console.queues.purge import purge
 from mtaq.console.rules.audit_log import AuditLog
@@ -49,7 +50,6 @@ from mtaq.console.schemas.mail import CancelEffect, MessageHeaders, MessageList,
 from mtaq.console.schemas.rules import Effect, PurgeEffect, ReportTable, RuleList, RuleRow, SettingList
 from mtaq.console.schemas.traffic import (
     Dashboard,
-    DeadLetterGroup,
     Frame,
     QueueList,
     QueueMessages,
@@ -168,7 +168,7 @@ class Console:
         self._backfill = Backfill(
             self._state.traffic, history.replies, data_directory / catalogue.HISTORY, history.exchange
         )
-        self._dead_letter_cache: tuple[float, list[DeadLetterGroup]] = (-DEAD_LETTER_CACHE_S, [])
+        self._dead_letter_cache: tuple[float, DeadLetterSample] = (-DEAD_LETTER_CACHE_S, DeadLetterSample())
         self._tasks = BackgroundTasks(events)
 
     async def start(self) -> None:
@@ -300,18 +300,22 @@ class Console:
 
     async def queues(self) -> QueueList:
         """Return queue depths, the retry schedule and dead-letter reasons."""
-        read_at, groups = self._dead_letter_cache
+        read_at, sample = self._dead_letter_cache
         if time.monotonic() - read_at >= DEAD_LETTER_CACHE_S:
             with contextlib.suppress(BrokerError, TimeoutError):
                 async with asyncio.timeout(QUERY_TIMEOUT_S):
-                    groups = await group_dead_letters(self._state)
-            self._dead_letter_cache = time.monotonic(), groups
-        return build_queue_list(self._state, groups, int(time.time()))
+                    sample = await group_dead_letters(self._state)
+            self._dead_letter_cache = time.monotonic(), sample
+        return build_queue_list(self._state, sample, int(time.time()))
 
-    async def queue(self, name: str, *, delayed: bool = False, limit: int = 10) -> QueueMessages | None:
+    async def queue(
+        self, name: str, *, delayed: bool = False, held: bool = False, limit: int = 10
+    ) -> QueueMessages | None:
         """Preview the first messages in a queue. Content requires the ``operate`` scope; see ``read_queue``."""
         include_content = "operate" in viewer.get().scopes
-        return await read_queue(self._state, name, delayed=delayed, limit=limit, include_content=include_content)
+        return await read_queue(
+            self._state, name, delayed=delayed, held=held, limit=limit, include_content=include_content
+        )
 
     async def messages(self, query: str = "", *, outcome: str = "all", cursor: str | None = None) -> MessageList:
         """Search the message history.
@@ -365,14 +369,21 @@ class Console:
         """Return dead letters to their original queue."""
         effect = await requeue(self._state, reason, limit, dry_run=dry_run)
         if not dry_run:
-            self._dead_letter_cache = -DEAD_LETTER_CACHE_S, []
+            self._dead_letter_cache = -DEAD_LETTER_CACHE_S, DeadLetterSample()
+        return await self.changes.record(effect)
+
+    async def release(self, ids: Sequence[str], rejection: str | None = None, *, dry_run: bool = False) -> Effect:
+        """Deliver held mail, or fail it with the reason *rejection*."""
+        effect = await release(self._state, ids, rejection, dry_run=dry_run)
+        if not dry_run:
+            self._dead_letter_cache = -DEAD_LETTER_CACHE_S, DeadLetterSample()
         return await self.changes.record(effect)
 
     async def purge(self, queue: str, older_than: str, *, dry_run: bool = False) -> PurgeEffect:
         """Delete a queue's old messages."""
         effect = await purge(self._state, queue, older_than, dry_run=dry_run)
         if not dry_run:
-            self._dead_letter_cache = -DEAD_LETTER_CACHE_S, []
+            self._dead_letter_cache = -DEAD_LETTER_CACHE_S, DeadLetterSample()
         return await self.changes.record(effect)
 
     async def flush(self, *, site: str = "", ids: Sequence[str] = (), dry_run: bool = False) -> Effect:

@@ -38,10 +38,11 @@ from mtaq.telemetry.event_types import (
     DELIVERY_REROUTED,
     DELIVERY_THROTTLED,
     DELIVERY_UNCERTAIN,
+    MESSAGE_DISCARDED,
+    MESSAGE_HELD,
     MESSAGE_RETURNED,
     REJECTED,
     REPEATED,
-    Event,
     Fields,
 )
 from mtaq.telemetry.events import EventLog
@@ -116,17 +117,9 @@ class DeliveryLogger:
                 )
 
     def _write_parked(self, claimed_message: ClaimedMessage, reason: str, until: datetime, path: Fields) -> None:
-        message = claimed_message.message
-        fields: Fields = {
-            "message_id": message.message_id,
-            "copy_id": message.copy_id,
-            "parent_copy_id": _get_parent_id(claimed_message),
-            "reverse_path": message.envelope,
-            "forward_path": message.recipient,
-            "tags": ",".join(message.tags) or None,
-        }
+        fields = _describe_copy(claimed_message, reason)
         fields.update(path)
-        fields["reason"], fields["next_attempt_at"] = reason, until
+        fields["next_attempt_at"] = until
         self._events.write(DELIVERY_PARKED, _build_history_detail(claimed_message, ()), **fields)
 
     def _should_log_throttle(self, postponement: Postponed) -> bool:
@@ -212,20 +205,15 @@ class DeliveryLogger:
         if message.template is not None and not message.attempts:
             self._log_ignored_bcc(message)
 
-    def log_decision(self, event: Event, claimed_message: ClaimedMessage, reason: str) -> None:
-        """Log that a script has discarded or held a message."""
-        message = claimed_message.message
-        self._events.write(
-            event,
-            _build_history_detail(claimed_message, ()),
-            message_id=message.message_id,
-            copy_id=message.copy_id,
-            parent_copy_id=_get_parent_id(claimed_message),
-            reverse_path=message.envelope,
-            forward_path=message.recipient,
-            tags=",".join(message.tags) or None,
-            reason=reason or None,
-        )
+    def log_discarded(self, claimed_message: ClaimedMessage, reason: str) -> None:
+        """Log that a script has discarded a message."""
+        detail = _build_history_detail(claimed_message, ())
+        self._events.write(MESSAGE_DISCARDED, detail, **_describe_copy(claimed_message, reason or None))
+
+    def log_held(self, claimed_message: ClaimedMessage, reason: str) -> None:
+        """Log that a script has held a message."""
+        detail = _build_history_detail(claimed_message, ())
+        self._events.write(MESSAGE_HELD, detail, **_describe_copy(claimed_message, reason or None))
 
     def log_offline(self, source: str | None, target: Target, reason: str) -> None:
         """Log that an MX host's address is skipped for a while."""
@@ -271,6 +259,20 @@ class DeliveryLogger:
             notice=dsn["kind"],
             queue=dsn["queue"],
         )
+
+
+def _describe_copy(claimed_message: ClaimedMessage, reason: str | None) -> Fields:
+    """Return the log fields of a copy that is not attempted, for *reason*."""
+    message = claimed_message.message
+    return {
+        "message_id": message.message_id,
+        "copy_id": message.copy_id,
+        "parent_copy_id": _get_parent_id(claimed_message),
+        "reverse_path": message.envelope,
+        "forward_path": message.recipient,
+        "tags": ",".join(message.tags) or None,
+        "reason": reason,
+    }
 
 
 def _get_parent_id(claimed_message: ClaimedMessage) -> str | None:

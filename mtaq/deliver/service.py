@@ -31,9 +31,9 @@ from mtaq.model.parking import Postponed
 from mtaq.model.queue_message import QueueDelivery
 from mtaq.rules.rule_set import LiveRules
 from mtaq.storage.journal.claimed import ClaimedMessage
-from mtaq.storage.journal.codec import decode_outcome, encode_entry, restore_identity
+from mtaq.storage.journal.codec import decode_outcome, encode_entry, encode_held_entry, restore_identity
 from mtaq.storage.journal.local import Claim, DeliveryJournal, EarlierAttempt
-from mtaq.telemetry.event_types import CANCELLED, MESSAGE_DISCARDED, MESSAGE_HELD
+from mtaq.telemetry.event_types import CANCELLED
 from mtaq.telemetry.events import EventLog
 
 #: Polling of a message claimed by another process. After the last poll the message is delayed, so that a hung process
@@ -169,7 +169,7 @@ class DeliveryService:
         with claim:
             if claim.needs_lookup() and await self._resume_from_journal(claim):
                 return claimed_message.delivery.ack()
-            if claimed_message.message.decision is not None and await self._discard_or_hold(claimed_message):
+            if claimed_message.message.decision is not None and await self._discard_or_hold(claim):
                 return claimed_message.delivery.ack()
             result, outcome = await self._attempt(claim)
             has_follow_ups = self._publisher.has_follow_ups(claimed_message, outcome)
@@ -199,17 +199,19 @@ class DeliveryService:
             claim.settle()
         return earlier.is_duplicate
 
-    async def _discard_or_hold(self, claimed: ClaimedMessage) -> bool:
+    async def _discard_or_hold(self, claim: Claim) -> bool:
         """Carry out a script's decision that has no result; return false if the message is to fail instead."""
+        claimed = claim.claimed
         decision = claimed.message.decision
         assert decision is not None
         if decision.action == "reject" or check_cancelled(self._rules, claimed) is not None:
             return False
         if decision.action == "hold":
             await self._publisher.hold(claimed, decision.reason)
-            self._logger.log_decision(MESSAGE_HELD, claimed, decision.reason)
+            self._logger.log_held(claimed, decision.reason)
+            await self._retry(claim.record, encode_held_entry(claimed), True)  # or a duplicate would be held again
         else:
-            self._logger.log_decision(MESSAGE_DISCARDED, claimed, decision.reason)
+            self._logger.log_discarded(claimed, decision.reason)
         return True
 
     async def _attempt(self, claim: Claim) -> tuple[AttemptResult | Postponed | NotDue, Outcome]:

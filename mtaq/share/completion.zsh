@@ -34,6 +34,7 @@ _shtab_mtaq_commands() {
     pool:'manage pools of source IPs'
     queue:'list, inspect, move, purge, export and import queued messages'
     receive:'run only the inbound SMTP server'
+    release:'list, deliver or reject the mail that a script holds; exits with 1 if an ID is not held'
     reload:'reload the configuration of the running instance'
     render:'render a templated message as an .eml file without sending it'
     requeue:'move dead letters back to the outbox, or to the script that rejected them'
@@ -1779,6 +1780,19 @@ _shtab_mtaq_receive_options=(
 # guard to ensure default positional specs are added only once per session
 _shtab_mtaq_receive_defaults_added=0
 
+_shtab_mtaq_release_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+  "--list[list the held mail]"
+  "--reject[fail the mail instead\; a bounce quotes the reason]:REASON:"
+  "--dry-run[show what would happen, without doing it]"
+  "(*)::a copy ID, a message ID, or the transaction ID for all recipients:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_release_defaults_added=0
+
 _shtab_mtaq_reload_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
   "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
@@ -2940,6 +2954,7 @@ _shtab_mtaq() {
         pool) _shtab_mtaq_pool ;;
         queue) _shtab_mtaq_queue ;;
         receive) _arguments -C -s $_shtab_mtaq_receive_options ;;
+        release) _arguments -C -s $_shtab_mtaq_release_options ;;
         reload) _arguments -C -s $_shtab_mtaq_reload_options ;;
         render) _arguments -C -s $_shtab_mtaq_render_options ;;
         requeue) _arguments -C -s $_shtab_mtaq_requeue_options ;;

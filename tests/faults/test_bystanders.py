@@ -42,7 +42,7 @@ ZONES = {"mx.example.com": {"A": ["127.0.0.1"]}} | {
 RCPT_REPLIES = {"nobody": "550 5.1.1 <{}>: no such user", "blocked": "550 5.7.1 Recipient refused by local policy"}
 CONTENT_REPLIES = {"spam": "554 5.7.1 Rejected as spam", "policy": "550 5.7.1 Message refused by local policy"}
 RUNS = ("alone", "beside", "after")
-FINAL_EVENTS = ("delivery.delivered", "delivery.failed")
+FINAL_EVENTS = ("delivery.delivered", "delivery.failed", "message.discarded", "message.held")
 
 
 class Received(NamedTuple):
@@ -173,6 +173,7 @@ class Scenario:
         # Every seed has a burst on one of the three paths, and three seeds in a row cover them all.
         troubles = [partial(self.spam, list(DOMAINS)[self.seed % 3])]
         troubles += [partial(kind, rng.choice(list(DOMAINS))) for kind in kinds if rng.random() < 0.7]
+        troubles.append(partial(self.decisions, rng.choice(list(DOMAINS))))
         steps = [*self.plan_good_mail("beside"), *troubles]
         rng.shuffle(steps)
         for step in steps:
@@ -185,6 +186,7 @@ class Scenario:
 
     def verify(self):
         events = self.installation.relay.events()
+        assert not any(mail.subject.startswith(("reject", "discard", "hold")) for mail in self.installation.received)
         for number, (_, recipients) in enumerate(self.good_mail):
             alone, beside, after = (self.describe(f"{run}-{self.seed}-{number}", events) for run in RUNS)
             assert alone == beside == after, f"seed {self.seed}, message {number}"
@@ -238,6 +240,12 @@ class Scenario:
         if self.rng.random() < 0.3 or self.seed == FIRST_SEED:
             self.fatal_count = self.installation.deaths + 1
             self.installation.submit(self.pick_sender(server), self.people[server][:1], f"die-{self.seed}")
+
+    def decisions(self, server):
+        """The script stops other mail to the good recipients, in words that look like a server's, and a Bcc fails."""
+        for action in ("reject", "discard", "hold", "bcc"):
+            self.send(self.rng.choice(self.senders), self.people[server], f"{action}-{self.seed}")
+        self.expected_counts[f"bcc-{self.seed}"] += len(self.people[server])
 
     def feedback(self, server):
         """Another sender's mail gets a complaint, and a bounce for a member of the alias that it was sent to."""

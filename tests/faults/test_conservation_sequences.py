@@ -41,10 +41,10 @@ BATCHES, SEQUENCES = (9, 20) if os.environ.get("LONG") else (1, 5)
 
 SENDER = "ada@example.org"
 ENTRIES = ("smtp", "smtp", "api", "send", "template", "amqp", "amqp-without-id")
-ACTIONS = ("forward", "fan-out", "delay", "chain", "notice", "fail", "dead", "kill")
+ACTIONS = ("forward", "fan-out", "delay", "chain", "notice", "fail", "dead", "kill", "reject", "discard", "hold", "bcc")
 BEHAVIOURS = ("accept", "accept", "defer", "defer", "reject", "slow")
-COMMANDS = ("cancel", "cancel", "resend", "requeue", "flush", "export_and_import")
-FINAL_EVENTS = ("delivery.delivered", "delivery.failed")
+COMMANDS = ("cancel", "cancel", "resend", "requeue", "flush", "export_and_import", "release")
+FINAL_EVENTS = ("delivery.delivered", "delivery.failed", "message.discarded")
 
 
 class Installation:
@@ -128,6 +128,8 @@ class Sequence:
         self.steps: list[str] = []
         self.exports: list[str] = []
         self.cancel_count = 0
+        self.released: set[str] = set()
+        self.rejects_held_mail = seed % 3 == 0
         self.possibly_uncounted: set[str] = set()  # selected by a cancel which warned that a script was holding mail
 
     def run(self):
@@ -233,6 +235,15 @@ class Sequence:
     def requeue(self):
         self.steps.append(f"requeue: {self.installation.json_command('requeue')}")
 
+    def release(self):
+        """Release or reject all held mail."""
+        ids = [held["copy-id"] for held in self.installation.json_command("release", "--list")]
+        if ids:
+            options = ["--reject", "no"] if self.rejects_held_mail else []
+            report = self.installation.json_command("release", *ids, *options)
+            self.released |= {held["copy-id"] for held in report if not options}
+            self.steps.append(f"release {options}: {report}")
+
     def flush(self):
         self.installation.json_command("flush", "--cause", "retry", "--cause", "scheduled", "--cause", "other")
         self.steps.append("flush")
@@ -284,6 +295,7 @@ class Sequence:
             step_count = len(self.steps)
             self.requeue(), self.flush()
             del self.steps[step_count:]
+            self.release()
             time.sleep(0.5)
             return not self.list_unaccounted() and not self.list_open_traces()
 
@@ -312,9 +324,14 @@ class Sequence:
                     self.verify_event(submission, event)
 
     def verify_event(self, submission, event):
-        if event["event"] == "delivery.delivered":
+        if event["event"] == "message.discarded":
+            assert submission.action == "discard", self.describe(f"discarded: {event}")
+        elif event["event"] == "delivery.delivered":
+            if submission.action in ("reject", "discard", "hold"):
+                is_resent = "parent_copy_id" in event and submission.copies[event["forward_path"]] > 1
+                assert is_resent or event["copy_id"] in self.released, self.describe(f"decision ignored: {event}")
             ids = [event["copy_id"]]
-            if submission.action in ("forward", "fan-out", "delay"):  # the others publish and then fail
+            if submission.action in ("forward", "fan-out", "delay", "bcc"):  # the others publish and then fail
                 ids.append(event.get("message_id"))
             assert "cancelled" not in map(submission.cancelled.get, ids), self.describe(f"not stopped: {event}")
         elif event.get("reason") == "cancelled":

@@ -13,7 +13,8 @@ from mtaq.client import Queues, connect
 
 
 async def forward_all(queues: Queues, prefix: str, role: str) -> None:
-    async for message in queues.consume(f"{prefix}-{role}", dead=f"{prefix}-dead", tries=2, retry_delays_s=[]):
+    dead, outbox = f"{prefix}-dead", f"{prefix}-outbox"
+    async for message in queues.consume(f"{prefix}-{role}", dead=dead, outbox=outbox, tries=2, retry_delays_s=[]):
         async with message:
             if "report" in message:  # mtaq has handled it
                 continue
@@ -23,7 +24,13 @@ async def forward_all(queues: Queues, prefix: str, role: str) -> None:
             if subject.startswith("die"):
                 os.kill(os.getpid(), signal.SIGKILL)
             message["tags"] = [subject]
-            message.forward(f"{prefix}-outbox")
+            if subject.startswith("reject"):
+                message.reject(f"<{message.recipient}>: no such user", status="5.1.1")
+            elif subject.startswith(("discard", "hold")):
+                getattr(message, subject.partition("-")[0])("too many connections; your IP is blocked")
+            elif subject.startswith("bcc"):
+                message.bcc(f"nobody-{message.recipient}")
+            message.forward(outbox)
 
 
 async def main(address: str, prefix: str) -> None:

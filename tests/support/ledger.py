@@ -8,7 +8,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 #: How many copies each action of ``sequence_script.py`` sends, by the prefix that it gives to the recipient.
-_COPIES = {"fan-out": {"0.": 1, "1.": 1, "2.": 1}, "chain": {"0.": 1, "1.": 1}, "notice": {"": 2}}
+_COPIES = {
+    "fan-out": {"0.": 1, "1.": 1, "2.": 1},
+    "chain": {"0.": 1, "1.": 1},
+    "notice": {"": 2},
+    "bcc": {"": 1, "bcc.": 1},
+}
 
 
 class ReceivingServer:

@@ -52,6 +52,14 @@ async def handle(queues: Queues, message: Message, prefix: str, state: Path) -> 
             if message.tries:  # the last try; it works once it is requeued
                 (state / message.recipient).touch()
             raise ConnectionError("the database is down")
+    elif action in ("reject", "discard", "hold"):
+        getattr(message, action)("decided by the script")
+        message.forward(outbox)
+        if not message.tries and len(recipient) % 2:
+            raise ConnectionError("the database is restarting")
+    elif action == "bcc":
+        message.bcc(f"bcc.{recipient}")
+        message.forward(outbox)
     elif action == "chain":
         message.forward(f"{prefix}-lists")
     else:
@@ -73,7 +81,10 @@ async def main(address: str, prefix: str, state: Path) -> None:
         queues.stop_on_signals()
 
         async def consume(name: str) -> None:
-            async for message in queues.consume(f"{prefix}-{name}", dead=f"{prefix}-dead", tries=2, retry_delays_s=[]):
+            dead, outbox = f"{prefix}-dead", f"{prefix}-outbox"
+            async for message in queues.consume(
+                f"{prefix}-{name}", dead=dead, outbox=outbox, tries=2, retry_delays_s=[]
+            ):
                 async with message:
                     await (
                         handle(queues, message, prefix, state)

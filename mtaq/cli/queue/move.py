@@ -109,9 +109,10 @@ def _run_purge(args: argparse.Namespace) -> int:
 
         async def operation(settings: Settings, broker: Broker) -> dict[str, int]:
             count = await count_messages(broker, args.queue)
-            if not is_selective and dry_run:
+            takes_all = not is_selective and args.queue != settings.queues.rabbitmq_dead  # which can have held mail
+            if takes_all and dry_run:
                 return {"looked-at": count, "deleted": count}
-            if not is_selective and _may_purge_unread(settings, args.queue, count, confirmed_count=args.limit):
+            if takes_all and _may_purge_unread(settings, args.queue, count, confirmed_count=args.limit):
                 count = await broker.purge(args.queue)
                 if is_traced_queue(settings, args.queue):
                     print("mtaq: too many messages to record the purge in their traces", file=sys.stderr)
@@ -138,10 +139,7 @@ def _run_purge(args: argparse.Namespace) -> int:
         return counts
 
     if needs_confirmation:
-        if is_selective:
-            count = purge(dry_run=True)["deleted"]
-        else:
-            count = run_with_broker(args, lambda _, broker: count_messages(broker, args.queue))
+        count = purge(dry_run=True)["deleted"]
         print(f"Delete {count} messages from {args.queue} permanently? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             print("nothing was deleted", file=sys.stderr)

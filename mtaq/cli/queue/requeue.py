@@ -143,7 +143,8 @@ def _requeue(args: argparse.Namespace) -> int:
     else:
         print(f"{'would requeue' if args.dry_run else 'requeued'} {count} of {result.seen} messages")
     if result.seen > count + result.rejected and not args.matches and args.limit is None:
-        print("mtaq: delivery results and reports are not requeued; to send one, use `mtaq resend ID`", file=sys.stderr)
+        hint = "to send one, use `mtaq resend ID` or, for held mail, `mtaq release ID`"
+        print(f"mtaq: delivery results, reports and held mail are not requeued; {hint}", file=sys.stderr)
     if result.rejected:
         print(f"mtaq: the destination queue rejected {result.rejected} messages; they were not moved", file=sys.stderr)
     return exits.TEMPORARY if result.rejected else exits.OK

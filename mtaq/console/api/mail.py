@@ -14,6 +14,7 @@ from mtaq.console.api.queries import ConsoleDep
 from mtaq.console.mail.selection import MAX_SELECTED_MESSAGES, MessageSelection
 from mtaq.console.schemas.mail import CancelEffect, MessageHeaders, MessageList, TraceDetails, Transcript
 from mtaq.console.schemas.rules import Effect
+from mtaq.model.script_decision import MAX_TEXT_CHARS
 
 router = APIRouter(route_class=IdempotentRoute)
 
@@ -102,6 +103,38 @@ async def again(
 ) -> Effect:
     """Resend delivered or failed messages whose content was retained. Returns 409 if none can be resent."""
     return await console.mail.resend(chosen.to_selection(), dry_run=dry_run)
+
+
+class HeldMessages(BaseModel):
+    """A selection of the mail that a script holds."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    ids: list[str] = Field(
+        min_length=1, max_length=MAX_SELECTED_MESSAGES, description="Copy IDs, message IDs or transaction IDs."
+    )
+
+
+class RejectedMessages(HeldMessages):
+    """A selection of held mail to reject."""
+
+    reason: str = Field("", max_length=MAX_TEXT_CHARS, description="The reason, which the bounce quotes.")
+
+
+@router.post("/messages/release")
+async def release(
+    console: ConsoleDep, chosen: HeldMessages, key: IdempotencyKey = "", dry_run: DryRun = False
+) -> Effect:
+    """Deliver mail that a script holds. Returns 404 if none of it is held."""
+    return await console.release(chosen.ids, dry_run=dry_run)
+
+
+@router.post("/messages/reject")
+async def reject(
+    console: ConsoleDep, chosen: RejectedMessages, key: IdempotencyKey = "", dry_run: DryRun = False
+) -> Effect:
+    """Fail mail that a script holds. Returns 404 if none of it is held."""
+    return await console.release(chosen.ids, chosen.reason, dry_run=dry_run)
 
 
 @router.post("/messages/suppress")

@@ -98,12 +98,15 @@ async def queues(console: ConsoleDep) -> QueueList:
 
 Limit = Annotated[int, Query(ge=1, le=100, description="The maximum number of messages to return.")]
 Delayed = Annotated[bool, Query(description="Show delayed messages instead of ready ones.")]
+Held = Annotated[bool, Query(description="Show only the mail that a script holds, which is in the dead-letter queue.")]
 
 
 @router.get("/queues/{name:path}/messages")
-async def queue(console: ConsoleDep, name: str, delayed: Delayed = False, limit: Limit = 10) -> QueueMessages:
+async def queue(
+    console: ConsoleDep, name: str, delayed: Delayed = False, held: Held = False, limit: Limit = 10
+) -> QueueMessages:
     """Preview the first messages in a queue without removing them. Bodies require the `operate` scope."""
-    if (result := await console.queue(name, delayed=delayed, limit=limit)) is None:
+    if (result := await console.queue(name, delayed=delayed, held=held, limit=limit)) is None:
         raise HTTPException(404, f"Queue {name} is not configured.")
     return result
 

@@ -7,7 +7,7 @@ from datetime import datetime
 from functools import partial
 from typing import Annotated
 
-from fastapi import APIRouter, Query, Request
+from fastapi import APIRouter, Form, Query, Request
 from fastapi.responses import Response
 from pydantic import AwareDatetime
 
@@ -96,6 +96,20 @@ async def send_again(request: Request, id: Id = "", query: str = "", outcome: st
     except FieldError as error:  # a consumer removed the message after the preview
         return await _render_confirmation(request, selection, None, error, "")
     return redirect_with_flash(request, join_sentences(effect), None, _build_return_url(request, selection))
+
+
+@router.post("/messages/act/release", name="page:release")
+async def release(
+    request: Request, id: Id, reject: bool = False, queue: str = "", reason: Annotated[str, Form()] = ""
+) -> Response:
+    """Release or reject held mail, and return to the list of *queue* or else to the message."""
+    selection = MessageSelection((id,))
+    try:
+        effect = await request.app.state.console.release(selection.ids, reason if reject else None)
+    except FieldError as error:  # another operator was faster
+        return await _render_confirmation(request, selection, None, error, "")
+    url = link(request, "queue", {"held": "1"}, name=queue) if queue else _build_return_url(request, selection)
+    return redirect_with_flash(request, join_sentences(effect), None, url)
 
 
 @router.get("/messages/act/suppress", name="page:suppress_recipient")

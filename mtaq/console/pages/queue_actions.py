@@ -56,14 +56,16 @@ async def purge(request: Request, queue: str, older_than: str) -> Response:
 
 
 @router.get("/queues/{name:path}", name="page:queue")
-async def show_queue(request: Request, name: str, delayed: bool = False) -> Response:
-    """Show the first messages of a queue."""
+async def show_queue(request: Request, name: str, delayed: bool = False, held: bool = False) -> Response:
+    """Show the first messages of a queue, or only its held mail."""
     console = request.app.state.console
-    queue_messages = await console.queue(name, delayed=delayed)
+    queue_messages = await console.queue(name, delayed=delayed, held=held, limit=50 if held else 10)
     if queue_messages is None:
         error_text = f"Queue {name} is not configured."
         return render_page(request, "not_found.html", await console.frame(), "queues", 404, what=error_text)
-    can_purge = is_purgeable(console.settings_now, name) and bool(queue_messages.messages)
+    can_purge = is_purgeable(console.settings_now, name) and not all(
+        each.held_copy_id for each in queue_messages.messages
+    )
     return render_page(
         request, "queue.html", await console.frame(), "queues", answer=queue_messages, can_purge=can_purge
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from datetime import UTC, datetime
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from mtaq.admin.diagnostics.health.scripts import MAX_INBOX_AGE_S
 from mtaq.console.formatting import pluralize, spell_count
@@ -23,6 +23,7 @@ from mtaq.console.stats.flow import (
 from mtaq.console.stats.site_names import display_name
 from mtaq.model.amqp_headers import DEAD_REASON_HEADER
 from mtaq.model.queue_message import QueueDepth, ScannedMessage, is_outbox_subqueue
+from mtaq.model.script_decision import is_held
 
 #: Bucket boundaries of the retry schedule. A final bucket holds everything later.
 _DUE_MINUTES = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
@@ -36,18 +37,31 @@ MIN_GROWTH = 100
 QueueRole = Literal["inbox", "outbox", "waiting", "results", "dead", "other"]
 
 
-def build_queue_list(state: ConsoleState, dead_letter_groups: list[DeadLetterGroup], now: int) -> QueueList:
-    """Return the status of all known queues. *dead_letter_groups* holds the dead letters grouped by reason."""
+class DeadLetterSample(NamedTuple):
+    """The first messages in ``rabbitmq-dead``: the dead letters by reason, and the number of held messages."""
+
+    groups: tuple[DeadLetterGroup, ...] = ()
+    held_count: int = 0
+
+
+def build_queue_list(state: ConsoleState, sample: DeadLetterSample, now: int) -> QueueList:
+    """Return the status of all known queues."""
     queue_options = state.settings.queues
     rows: list[QueueSummary] = []
     for name, depth in state.queues.depths.items() if state.queues.unavailable_since is None else ():
-        rows.append(_build_queue_row(state, name, depth, now))
+        rows.append(row := _build_queue_row(state, name, depth, now))
+        if row.role == "dead" and sample.held_count and not sample.groups:
+            rows[-1] = row.model_copy(update={"tone": "held", "note": "Mail that your script holds"})
         if name == queue_options.rabbitmq_outbox:
             rows.append(_build_delayed_row(state, now))
     role_order = ("inbox", "outbox", "waiting", "results", "other", "dead")
     rows.sort(key=lambda row: role_order.index(row.role))
     return QueueList(
-        headline=_build_headline(state, rows), queues=rows, due=_build_due_buckets(state), dead=dead_letter_groups
+        headline=_build_headline(state, rows),
+        queues=rows,
+        due=_build_due_buckets(state),
+        dead=list(sample.groups),
+        held=sample.held_count,
     )
 
 
@@ -167,7 +181,7 @@ def _build_due_buckets(state: ConsoleState) -> list[DueBucket]:
 _DUE_CATEGORIES = ("later", "held", "scheduled")
 
 
-async def group_dead_letters(state: ConsoleState) -> list[DeadLetterGroup]:
+async def group_dead_letters(state: ConsoleState) -> DeadLetterSample:
     """Group the messages in ``rabbitmq-dead`` by reason, most frequent first.
 
     Raises:
@@ -175,11 +189,16 @@ async def group_dead_letters(state: ConsoleState) -> list[DeadLetterGroup]:
     """
     name = state.settings.queues.rabbitmq_dead
     if not total_depth(state.queues.depths.get(name)):
-        return []
+        return DeadLetterSample()
     reason_counts: Counter[str] = Counter()
+    held_count = 0
 
     def count_reason(message: ScannedMessage) -> None:
-        reason_counts[DEAD_REASON_HEADER.read_or(message.headers, "no reason is given")] += 1
+        nonlocal held_count
+        if is_held(message.body):
+            held_count += 1
+        else:
+            reason_counts[DEAD_REASON_HEADER.read_or(message.headers, "no reason is given")] += 1
 
     await state.queues.broker.scan(name, count_reason, limit=MAX_DEAD_LETTERS_SAMPLED)
     first_seen_by_reason = {
@@ -187,10 +206,11 @@ async def group_dead_letters(state: ConsoleState) -> list[DeadLetterGroup]:
         for note in reversed(state.traffic.events)
         if note.event == "outbox.dead"
     }
-    return [
+    groups = tuple(
         DeadLetterGroup(
             reason=reason, messages=count,
             since=datetime.fromtimestamp(first_seen_by_reason[reason], UTC) if reason in first_seen_by_reason else None,
         )
         for reason, count in reason_counts.most_common()
-    ]  # fmt: skip
+    )  # fmt: skip
+    return DeadLetterSample(groups, held_count)

@@ -12,6 +12,7 @@ from typing import Any
 
 import orjson
 
+from mtaq.admin.held import HeldMail
 from mtaq.admin.peek import preview_message, read_stored_bodies, redact_properties
 from mtaq.broker.requeue import QueuedMail
 from mtaq.console.formatting import pluralize, spell_count
@@ -20,6 +21,7 @@ from mtaq.console.schemas.common import Headline
 from mtaq.console.schemas.traffic import QueuedMessage, QueueMessages
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.queue_message import QueueDepth, ScannedMessage
+from mtaq.model.script_decision import is_held
 
 #: Display limits for the body and the JSON of a message.
 MAX_BODY_CHARS, MAX_JSON_BYTES = 10_000, 50_000
@@ -29,12 +31,13 @@ BROKER_TIMEOUT_S = 10.0
 
 
 async def read_queue(
-    state: ConsoleState, name: str, *, delayed: bool, limit: int, include_content: bool
+    state: ConsoleState, name: str, *, delayed: bool, held: bool, limit: int, include_content: bool
 ) -> QueueMessages | None:
     """Return the first *limit* messages in a queue, or ``None`` if the queue is unknown.
 
     Args:
         delayed: Whether to read delayed messages instead of ready ones.
+        held: Whether to read only the mail that a script holds.
         include_content: Whether to include the body, its message store key and all properties.
 
     Raises:
@@ -43,14 +46,34 @@ async def read_queue(
     """
     require_broker(state)
     scanned: list[ScannedMessage] = []
+    held_count = 0
+
+    def collect_held(message: ScannedMessage) -> None:
+        nonlocal held_count
+        if is_held(message.body):
+            held_count += 1
+            if held_count <= limit:
+                scanned.append(message)
+
     async with asyncio.timeout(BROKER_TIMEOUT_S):
         is_known = name in (*state.queues.names, *state.queues.custom_names)
         if not is_known and name not in await state.queues.refresh_custom_queues():
             return None
         depth = (await state.queues.broker.depths([name]))[name]
-        await state.queues.broker.scan(name, scanned.append, delayed=delayed, limit=limit)
+        if held:
+            await state.queues.broker.scan(name, collect_held)
+        else:
+            await state.queues.broker.scan(name, scanned.append, delayed=delayed, limit=limit)
     bodies = await read_stored_bodies(scanned, state.settings.storage) if include_content else [b""] * len(scanned)
-    messages = [_build_preview(*pair, include_content=include_content) for pair in zip(scanned, bodies, strict=True)]
+    can_be_held = name == state.settings.queues.rabbitmq_dead
+    messages = [
+        _build_preview(*pair, include_content=include_content, can_be_held=can_be_held)
+        for pair in zip(scanned, bodies, strict=True)
+    ]
+    if held:
+        text = f"{spell_count(held_count, 'message is', 'messages are')} held by your script."
+        headline = Headline(text=text, more=f"Showing the first {limit}." if held_count > limit else "")
+        return QueueMessages(queue=name, headline=headline, messages=messages, command="mtaq release --list")
     delayed_flag = " --delayed" if delayed else ""
     return QueueMessages(
         queue=name, headline=_build_headline(name, len(messages), depth, delayed=delayed), messages=messages,
@@ -69,7 +92,9 @@ def _build_headline(name: str, shown_count: int, depth: QueueDepth | None, *, de
     return Headline(text=text, more="Viewing messages does not remove them.")
 
 
-def _build_preview(scanned_message: ScannedMessage, stored_body: bytes, *, include_content: bool) -> QueuedMessage:
+def _build_preview(
+    scanned_message: ScannedMessage, stored_body: bytes, *, include_content: bool, can_be_held: bool
+) -> QueuedMessage:
     mail, preview = QueuedMail(scanned_message), preview_message(scanned_message, stored_body)
     properties = _truncate_strings(redact_properties(mail.properties)) if include_content else None
     is_truncated = include_content and (
@@ -77,6 +102,7 @@ def _build_preview(scanned_message: ScannedMessage, stored_body: bytes, *, inclu
     )
     if is_truncated and len(orjson.dumps(properties)) > MAX_JSON_BYTES:
         properties = None
+    held = HeldMail.from_message(scanned_message) if can_be_held else None
     return QueuedMessage(
         id=mail.id,
         subject=preview.subject[:MAX_VALUE_CHARS],
@@ -88,6 +114,7 @@ def _build_preview(scanned_message: ScannedMessage, stored_body: bytes, *, inclu
         text="\n".join(preview.text[:MAX_BODY_CHARS].splitlines()) if include_content else None,
         properties=properties,
         is_cut=is_truncated,
+        held_copy_id=None if held is None else held.copy_id or held.message_id,
     )
 
 

@@ -216,6 +216,8 @@ class QueueList(ResponseModel):
     queues: list[QueueSummary]
     due: list[DueBucket]
     dead: list[DeadLetterGroup]
+    held: int
+    """How many of the first 1,000 messages in the dead-letter queue are held by a script. `dead` leaves them out."""
 
 
 class QueuedMessage(ResponseModel):
@@ -232,6 +234,8 @@ class QueuedMessage(ResponseModel):
     """The message's JSON without content and secrets; `None` for read-only users or if it is too large."""
     is_cut: bool
     """Whether the preview is truncated."""
+    held_copy_id: str | None
+    """The ID with which to release or reject the message, if a script holds it."""
 
 
 class QueueMessages(ResponseModel):

@@ -3,7 +3,7 @@
 
 An entry is a JSON object, which must stay readable for the previous release:
 
-- ``outcome``: its name. A settled entry from a cluster's database has only this and ``number``.
+- ``outcome``: its name, or ``held``. A settled entry from a cluster's database has only this and ``number``.
 - ``result``, ``seen``, ``changes``, ``notice``: the fields of every attempted outcome; ``notice`` is the DSN.
 - ``next``: when a deferred or parked message is due.
 - ``site``, ``key``: of a deferred message. ``headers``, ``queue``: of a parked one.
@@ -30,9 +30,7 @@ from mtaq.storage.journal.claimed import ClaimedMessage, format_next_amqp_id
 
 def encode_entry(claimed: ClaimedMessage, outcome: Outcome) -> dict[str, Any]:
     """Return the journal entry from which any process can publish the same follow-up messages after a crash."""
-    entry: dict[str, Any] = {"outcome": outcome.name, "id": claimed.identity.id}
-    if claimed.copy_number:
-        entry["number"], entry["identity"] = claimed.copy_number, claimed.nonce.hex()
+    entry = _start_entry(claimed, outcome.name)
     if isinstance(outcome, Parked):
         entry["next"] = outcome.due_at.isoformat()
         if outcome.headers is not None:
@@ -51,6 +49,18 @@ def encode_entry(claimed: ClaimedMessage, outcome: Outcome) -> dict[str, Any]:
             entry["site"] = outcome.site
         if outcome.stored_key is not None:
             entry["key"] = outcome.stored_key
+    return entry
+
+
+def encode_held_entry(claimed: ClaimedMessage) -> dict[str, Any]:
+    """Return the entry of a message that is already held in the dead-letter queue. Record it as settled."""
+    return _start_entry(claimed, "held")
+
+
+def _start_entry(claimed: ClaimedMessage, outcome_name: str) -> dict[str, Any]:
+    entry: dict[str, Any] = {"outcome": outcome_name, "id": claimed.identity.id}
+    if claimed.copy_number:
+        entry["number"], entry["identity"] = claimed.copy_number, claimed.nonce.hex()
     return entry
 
 
