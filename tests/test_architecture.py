@@ -67,6 +67,7 @@ KEPT_TO = {
     "tnefparse": {"protocols.mime"},
     "compressed_rtf": {"protocols.mime"},
     "quotequail": {"protocols.mime"},
+    "apprise": {"admin.alerts"},
     "fastapi": {"console"},
     "starlette": {"console"},
     "pydantic": {"console"},

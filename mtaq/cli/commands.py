@@ -56,6 +56,7 @@ COMMAND_GROUPS: dict[str, dict[str, CliCommand]] = {
             "mtaq.cli.instance",
             "check that the running instance is ready (requires metrics-port); exits with 69 if it is not",
         ),
+        "alert": CliCommand("mtaq.cli.alert", "test the targets in alert-url"),
         "show": CliCommand("mtaq.cli.show", "show current queues, destination sites and connections"),
         "trace": CliCommand(
             "mtaq.cli.trace.command", "show the full history of a message; exits with 1 if it is not found"

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import sys
+from collections.abc import Iterator
 
 from mtaq.admin.diagnostics.directories import find_directory_problems
 from mtaq.cli.checks.users_files import check_users_files
@@ -42,7 +44,7 @@ def _add_settings_command(
 
 def _check(args: argparse.Namespace) -> int:
     settings = load_or_exit(args)
-    problems = find_directory_problems(settings)
+    problems = [*find_directory_problems(settings), *_find_invalid_alert_targets(settings)]
     if problems:
         print(*problems, sep="\n", file=sys.stderr)
     if not check_users_files(settings) or problems:
@@ -62,6 +64,14 @@ def _warn_about_chains(settings: Settings) -> None:
         if certificate.missing_issuer:
             problem = certificates.describe_missing_issuer(certificate)
             print(f"warning: {problem}. {certificates.CHAIN_FIX}", file=sys.stderr)
+
+
+def _find_invalid_alert_targets(settings: Settings) -> Iterator[str]:
+    for number, url in enumerate(settings.alerts.alert_url, 1):
+        from mtaq.admin.alerts.sending import describe_target, validate_target  # slow to import
+
+        if error := asyncio.run(validate_target(url)):
+            yield f"alert-url: target {describe_target(url, number)}: {error}"
 
 
 def _check_tls_report_signing(settings: Settings) -> str | None:

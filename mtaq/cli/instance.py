@@ -32,6 +32,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         parser = add_plain_command(subparsers, name, function)
         if name == "status":
             parser.add_argument("--json", action="store_true", help="print JSON")
+            parser.add_argument("--strict", action="store_true", help="also exit with 1 if there is any problem")
         add_settings_arguments(parser)
 
 
@@ -88,7 +89,8 @@ def _reload_supervisor(supervisor: RunningSupervisor) -> int:
 def _run_status(args: argparse.Namespace) -> int:
     """Print the health assessment.
 
-    The exit status reflects only readiness, so that a monitor does not restart mtaq because delivery is paused.
+    Without ``--strict``, the exit status reflects only readiness, so that a monitor does not restart mtaq because
+    delivery is paused.
     """
     settings = load_or_exit(args)
     supervisors = find_supervisors_or_exit(Path(settings.process.run_directory))
@@ -118,20 +120,23 @@ def _run_status(args: argparse.Namespace) -> int:
     is_ready = bool(rows) and not is_down and all(row["ready"] for row in rows)
     report = {"ready": is_ready, "workers": rows, "problems": [problem.to_json() for problem in problems]}
     has_metrics_port = settings.process.metrics_port is not None
+    ready_status = exits.FAILURE if args.strict and problems else exits.OK
     if args.json:
         print(json.dumps(report))
-        return exits.OK if is_ready else exits.UNAVAILABLE
+        return ready_status if is_ready else exits.UNAVAILABLE
     print(f"mtaq is running: process {', '.join(str(supervisor.pid) for supervisor in supervisors)}")
     for problem in problems:
         print_finding("", problem.to_finding(), indent=2)
     if not workers and not is_down:  # they are starting, or belong to another user or an older release
         print("the state of its workers is unknown; run `mtaq doctor` as the relay's user")
+        if args.strict:
+            return exits.UNAVAILABLE
         return _check_readiness_endpoint(settings) if has_metrics_port else exits.OK
     if not problems:
         print("no problems found" if is_ready else "its workers are starting")
     if has_metrics_port:
         print(json.dumps(report))
-    return exits.UNAVAILABLE if is_down or (has_metrics_port and not is_ready) else exits.OK
+    return exits.UNAVAILABLE if is_down or ((has_metrics_port or args.strict) and not is_ready) else ready_status
 
 
 def _run_health(args: argparse.Namespace) -> int:

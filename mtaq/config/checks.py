@@ -11,6 +11,7 @@ from collections.abc import Callable
 from mtaq.config.draft import DraftSettings
 from mtaq.config.errors import ConfigProblems
 from mtaq.config.file_checks import (
+    check_alert_library,
     check_auth_backends,
     check_certificates,
     check_client_cas,
@@ -324,6 +325,7 @@ CHECKS: tuple[tuple[tuple[str, ...], Callable[[DraftSettings, ConfigProblems], N
     (("smtp-port", "smtp-secure-port", "metrics-port", "www-port", "www-ip", "www-url", "www-proxies"), check_console),
     (("smtp-enabled", "smtp-certificate", "smtp-key", "user"), check_certificates),
     (("storage-address",), check_store_library),
+    (("alert-url",), check_alert_library),
     (
         ("smtp-enabled", "smtp-auth", "smtp-auth-plaintext-range", "smtp-certificate", "smtp-key", "user"),
         check_auth_backends,

@@ -43,6 +43,12 @@ def check_store_library(draft: DraftSettings, problems: ConfigProblems) -> None:
         draft.report_error(problems, describe_missing_extra("store"), "storage-address")
 
 
+def check_alert_library(draft: DraftSettings, problems: ConfigProblems) -> None:
+    """Check that Apprise is installed if there are alert targets."""
+    if draft.settings.alerts.alert_url and importlib.util.find_spec("apprise") is None:
+        draft.report_error(problems, describe_missing_extra("alerts"), "alert-url")
+
+
 def _check_key_pair(draft: DraftSettings, problems: ConfigProblems, certificate: str, key: str, port: int) -> None:
     readability_results = [_check_file(draft, problems, name, path, port) for name, path in
                 (("smtp-certificate", certificate), ("smtp-key", key))]  # fmt: skip

@@ -92,8 +92,8 @@ class ProcessOptions:
             "most the CPU limit, rounded up, and one worker per 256 MB of the memory limit.")
     metrics_port: HostPort | None = option(
         optional(parse_metrics_address), "", unit="`[host:]port`", example="9100",
-        doc="HTTP port for `/metrics`, `/live` and `/ready`, also used by `mtaq health`. Listens on loopback "
-            "unless a host is given; `*:9100` listens on all IPv4 and IPv6 addresses.")
+        doc="HTTP port for `/metrics`, `/live`, `/ready` and `/status`, also used by `mtaq health`. Listens on "
+            "loopback unless a host is given; `*:9100` listens on all IPv4 and IPv6 addresses.")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -92,6 +92,7 @@ _TITLES = {
     "state": "Rule database",
     "process": "Processes",
     "log": "Logs",
+    "alerts": "Alerts",
     "console": "Web console",
 }
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, cast
 from urllib.parse import quote
 
+from mtaq.config.alerts import AlertOptions
 from mtaq.config.console import ConsoleOptions
 from mtaq.config.delivery import DeliverOptions, DnsOptions
 from mtaq.config.feedback import FeedbackOptions
@@ -63,6 +64,7 @@ class Settings:
     state: StateOptions
     process: ProcessOptions
     log: LogOptions
+    alerts: AlertOptions
     console: ConsoleOptions
     ports: Mapping[int, ReceiveOptions]
     raw_values: Mapping[str, RawValue]

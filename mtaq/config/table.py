@@ -9,6 +9,7 @@ from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from typing import Any
 
+from mtaq.config.alerts import AlertOptions
 from mtaq.config.console import ConsoleOptions
 from mtaq.config.delivery import DeliverOptions, DnsOptions
 from mtaq.config.feedback import FeedbackOptions
@@ -32,6 +33,7 @@ SECTIONS: dict[str, type[Any]] = {
     "state": StateOptions,
     "process": ProcessOptions,
     "log": LogOptions,
+    "alerts": AlertOptions,
     "console": ConsoleOptions,
 }
 """The section class for each ``Settings`` attribute, in documentation order."""

@@ -17,7 +17,7 @@ IDLE_AFTER_S = 10.0
 IDLE_PAUSE_S = 30.0
 #: How long a request waits for the paused polls, one of which may be stuck on an outage.
 CATCH_UP_TIMEOUT_S = 2.0
-_PROBE_PATHS = ("/live", "/ready")
+_PROBE_PATHS = ("/live", "/ready", "/status")
 
 
 class Pace(BackgroundTasks):

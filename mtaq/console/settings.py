@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from pathlib import Path
 
+from mtaq.admin.diagnostics.health.instance_settings import query_settings
 from mtaq.config import Settings, merge_live
 from mtaq.config.table import OPTIONS
 from mtaq.console.schemas.common import Headline
 from mtaq.console.schemas.rules import SettingList, SettingRow
-from mtaq.limits.deadlines import scale_deadline
-from mtaq.runtime.ipc.control_socket import send_control_request
-from mtaq.runtime.ipc.run_directory import find_supervisors
-
-QUERY_TIMEOUT_S = 2.0
 
 
 async def read_settings_in_force(initial_settings: Settings) -> Settings:
@@ -22,13 +16,8 @@ async def read_settings_in_force(initial_settings: Settings) -> Settings:
 
     The values come from the relay, because a console that runs in its own container is not reloaded with it.
     """
-    with contextlib.suppress(OSError):
-        for supervisor in find_supervisors(Path(initial_settings.process.run_directory)):
-            with contextlib.suppress(OSError, KeyError, ValueError):  # stopping, or another version of mtaq
-                async with asyncio.timeout(scale_deadline(QUERY_TIMEOUT_S)):
-                    reply = await send_control_request(supervisor.socket, command="settings")
-                return merge_live(initial_settings, Settings.from_raw(reply["settings"]))
-    return initial_settings
+    running_settings = await query_settings(Path(initial_settings.process.run_directory))
+    return merge_live(initial_settings, running_settings[0]) if running_settings else initial_settings
 
 
 def list_settings(settings: Settings) -> SettingList:

@@ -16,6 +16,7 @@ from mtaq.model.times import utc_now
 from mtaq.net.listeners import Listener
 from mtaq.net.monitor import MonitorResponse, MonitorServer
 from mtaq.runtime import exits
+from mtaq.runtime.health_thread import HealthThread
 from mtaq.runtime.ipc.control_socket import ControlSocket
 from mtaq.runtime.ipc.frames import stream_stats
 from mtaq.runtime.ipc.run_directory import WorkerNumbers
@@ -80,11 +81,13 @@ async def supervise(
     tasks = BackgroundTasks(events)
     tasks.start(stream_stats(events, run_directory, name, relay=relay))
     history_exchange.start()
+    health_thread = HealthThread(lambda: supervisor.settings, events)
     status = None
     try:
         status = await supervisor.run()
         return status
     finally:
+        await asyncio.to_thread(health_thread.close)
         await tasks.stop()
         await asyncio.to_thread(history_exchange.close)
         if stats_relay is not None:
@@ -126,12 +129,19 @@ def open_monitor(settings: Settings, supervisor: Supervisor) -> MonitorServer | 
         report = supervisor.report()
         return MonitorResponse(200 if report["ready"] else 503, "application/json", json.dumps(report).encode() + b"\n")
 
+    def status() -> MonitorResponse:
+        from mtaq.admin.alerts.state import read_verdict
+
+        verdict = read_verdict(settings)
+        return MonitorResponse(200 if verdict == "ok" else 503, "text/plain; charset=utf-8", f"{verdict}\n".encode())
+
     return MonitorServer(
         address.host,
         address.port,
         {
             "/live": lambda: MonitorResponse(200, "text/plain; charset=utf-8", b"alive\n"),
             "/ready": ready,
+            "/status": status,
             "/metrics": lambda: MonitorResponse(200, metrics.CONTENT_TYPE, supervisor.render_metrics()),
         },
     )

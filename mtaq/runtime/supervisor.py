@@ -21,6 +21,7 @@ from mtaq.broker.stats_relay import StatsRelay
 from mtaq.config import ConfigErrors, Settings, changed_keys, check_merged, merge_live
 from mtaq.model.errors import ConfigError, TopologyMismatch
 from mtaq.net.listeners import Listener
+from mtaq.rules.blocking import start_in_thread
 from mtaq.runtime import exits
 from mtaq.runtime.ipc.control import ControlChannel
 from mtaq.runtime.queries import WorkerQueries
@@ -68,6 +69,7 @@ class Supervisor:
         self._previous_settings: Settings | None = None  # for rolling back the last reload
         self._worker_error = ""  # why a worker rejected the last reload
         self._secret = secrets.token_bytes(32)  # shared by all workers
+        self._resources: asyncio.Future[dict[str, Any]] | None = None
         self._queues_ready = False
         self._stopping = asyncio.Event()
         self._force_stop = asyncio.Event()
@@ -97,6 +99,11 @@ class Supervisor:
             tasks.start(self._kill_late_workers())
             await asyncio.gather(*worker_tasks)
         return self.status
+
+    @property
+    def settings(self) -> Settings:
+        """The settings in force."""
+        return self._settings
 
     @property
     def ready(self) -> bool:
@@ -136,6 +143,18 @@ class Supervisor:
             "incidents": [*self._events.incidents.snapshot(), *incidents],
         }
 
+    async def report_resources(self) -> dict[str, Any]:
+        """Return the state of this container's files. Requests share a thread, which a hung disk may block."""
+
+        def read() -> dict[str, Any]:
+            from mtaq.admin.diagnostics.health.resources import read_resources
+
+            return read_resources(self._settings).to_json()
+
+        if self._resources is None or self._resources.done():
+            self._resources = start_in_thread(read)
+        return await asyncio.shield(self._resources)
+
     def render_metrics(self) -> bytes:
         """Return the response body of ``/metrics``. Called from the monitor's threads."""
         from mtaq.admin.diagnostics.health.metrics import collect_gauges  # slow to import, and only needed when scraped
@@ -155,6 +174,8 @@ class Supervisor:
             return {"settings": self._settings.to_raw()}
         if request.get("command") == "health":
             return self.report_health()
+        if request.get("command") == "resources":
+            return await self.report_resources()
         if request.get("command") == "reload":
             return await self._reload_and_confirm()
         return await self.queries.query_all(request, self.workers)

@@ -207,6 +207,10 @@ TLS_REPORTS_LOCK = StoredFile("lock", "Held while reports are published", "Empty
 MESSAGE_STORE_RECORD = StoredFile(
     "message-store", "Which message store was initialized, to detect a missing mount", _FIXED, parent=DATA,
     format=_TEXT)
+ALERTS = StoredFile(
+    "alerts.json", "The problems that have been reported, and unsent alerts",
+    "A day after a problem ends, and at most 100 notifications", parent=DATA, format="JSON",
+    personal_data="Addresses in the server replies that alerts quote")
 DATA_INSTANCE_ID = StoredFile("instance-id", "This directory's ID in a cluster", _FIXED, parent=DATA, format=_TEXT)
 
 _NEVER_PRUNED = "No limit: one row per name, until the index is rebuilt"
@@ -261,6 +265,12 @@ DELIVERY_SHARES = StoredFile(
 DELIVERY_SHARES_LOCK = StoredFile(
     "delivery-shares.lock", "Held by the process that negotiates the shares", "Empty", parent=RUN, format=_LOCK)
 SWEEP_LOCK = StoredFile("sweep.lock", "Held while the delay queues are scanned", _FIXED, parent=RUN, format=_LOCK)
+ALERTS_LOCK = StoredFile(
+    "alerts.lock", "Held by the supervisor that runs the health assessment", "Empty", parent=RUN, format=_LOCK)
+ALERTS_IN_RUN_DIRECTORY = replace(
+    ALERTS, content="A copy of the reported problems, and the result of the latest health assessment", parent=RUN)
+CONSOLE_CERTIFICATE = StoredFile(
+    "console-certificate.json", "The expiry date of `www-certificate`", _FIXED, parent=RUN, format="JSON")
 LEGACY_WARM_UP_COUNTS = StoredFile(
     "delivery-days", "Warm-up counts of older releases", _FIXED, parent=RUN, format=_MAPPED)
 

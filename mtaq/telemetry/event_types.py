@@ -36,6 +36,7 @@ class Fields(TypedDict, total=False):
     enhanced_code: Annotated[str | None, "enhanced status code (RFC 3463)"]
     error: Annotated[str | None, "underlying error message"]
     file: Annotated[str | None, "path of the affected file or directory"]
+    fix: Annotated[str | None, "the suggested next step"]
     form: Annotated[str | None, "`smtp-auth` backend, without secrets"]
     forward_path: Annotated[str | None, "envelope recipients, separated by spaces"]
     helo: Annotated[str | None, "the name that the client gave in EHLO or HELO"]
@@ -88,6 +89,7 @@ class Fields(TypedDict, total=False):
     state: Annotated[str | None, "stage at which the attempt ended, as in `state` in the result JSON"]
     status: Annotated[int | None, "exit status, or the negated signal number"]
     tags: Annotated[str | None, "message tags, separated by commas"]
+    target: Annotated[str | None, "position and scheme of a URL in `alert-url`"]
     tls_version: Annotated[str | None, "TLS version; absent or empty for plaintext"]
     traceback: Annotated[str | None, "Python traceback"]
     user: Annotated[str | None, "authenticated user"]
@@ -586,6 +588,17 @@ SPOOL_REFUSED = Event(
 )
 SPOOL_HELD = Event(
     "spool.held", ERROR, "The spool directory could not be processed; this will be retried.", "file reason"
+)
+HEALTH_ERROR = Event(
+    "health.error", ERROR, "The health assessment found that mail has stopped; repeated daily.", "check reason fix"
+)
+HEALTH_WARNING = Event(
+    "health.warning", WARNING, "The health assessment found another problem; repeated daily.", "check reason fix"
+)
+HEALTH_RESOLVED = Event("health.resolved", INFO, "A problem that was logged has ended.", "check reason")
+ALERT_SENT = Event("alert.sent", INFO, "A target in `alert-url` accepted a notification.", "target reason")
+ALERT_FAILED = Event(
+    "alert.failed", WARNING, "A notification could not be sent; this will be retried.", "target reason error"
 )
 CONFIG_REFUSED = Event("config.refused", ERROR, "The new configuration is invalid; nothing was changed.", "error")
 LIBRARY = Event("library", WARNING, "A third-party library logged a warning or error.", "logger reason error traceback")

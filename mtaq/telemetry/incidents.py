@@ -33,7 +33,7 @@ _TRACKED_EVENTS = {
     "worker.died": _IncidentSpec(subject_field="role"),
     "store.lost": _IncidentSpec(),
     "delivery.held": _IncidentSpec(),
-    "delivery.proxy_failed": _IncidentSpec(),
+    "delivery.proxy_failed": _IncidentSpec(subject_field="egress_source"),
     "hook.failed": _IncidentSpec(),
     "login.back_end_lost": _IncidentSpec(),
     "spam.filter_lost": _IncidentSpec(),
@@ -51,7 +51,7 @@ class Incident(NamedTuple):
 
     Attributes:
         event: The name of the log event that reported the failure.
-        subject: The affected file, route, site or worker role; empty if the event has no subject.
+        subject: The affected file, route, site, source IP or worker role; empty if the event has no subject.
         since: The Unix time of the first occurrence.
         at: The Unix time of the latest occurrence.
         fields: The reason, error and SMTP reply that were logged with the latest occurrence.

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 
 from mtaq.admin.diagnostics.broker import check_broker
-from mtaq.admin.diagnostics.certificates import check_certificates
+from mtaq.admin.diagnostics.certificates import check_certificates, read_certificates
 from mtaq.admin.diagnostics.cluster import check_peers
 from mtaq.admin.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.admin.diagnostics.health.assessment import assess, describe_disk
@@ -100,7 +100,9 @@ def _add_health_findings(findings: dict[str, list[Finding]], observation: Observ
     if "away broker" in triggered_rules:
         findings["broker"] = []
     certificate_rules = {
-        f"{check} {certificate.path}" for certificate in observation.certificates for check in ("end", "chain")
+        f"{check} {certificate.path}"
+        for certificate in read_certificates(observation.settings)
+        for check in ("end", "chain")
     }
     for problem in problems:
         if problem.rule in certificate_rules:  # the certificate check reports the same

@@ -10,7 +10,7 @@ Scope = Literal["view", "send", "inject", "content", "operate", "admin"]
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 
-_PUBLIC_PATHS = re.compile(r"/(login|static/.*|live|ready)")
+_PUBLIC_PATHS = re.compile(r"/(login|static/.*|live|ready|status)")
 """Paths that need no login because they reveal nothing about mail."""
 
 _SELF_SERVICE_PATHS = re.compile(r"/(logout|preferences)")

@@ -13,6 +13,7 @@ from mtaq.admin.diagnostics.finding import ERROR
 from mtaq.admin.diagnostics.health.assessment import assess, sort_by_severity
 from mtaq.admin.diagnostics.health.observation import Observation, QueueStatus, observe
 from mtaq.admin.diagnostics.health.problem import Problem
+from mtaq.admin.diagnostics.health.resources import publish_console_certificates
 from mtaq.console.health.trends import check_trends
 from mtaq.console.pace import Pace
 from mtaq.console.schemas.common import Button, Tone
@@ -65,6 +66,7 @@ class HealthMonitor:
     async def refresh(self) -> None:
         """Collect the relay's current state and assess its health."""
         settings = self._state.settings_in_force = await read_settings_in_force(self._state.settings)
+        await asyncio.to_thread(publish_console_certificates, self._state.settings)
         self._observation = await observe(
             settings, queues=self.queue_status(), rules=self._state.rules, previous=self._observation
         )

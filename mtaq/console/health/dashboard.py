@@ -74,13 +74,28 @@ def _build_headline(state: ConsoleState, alerts: Sequence[Alert] | None, now: in
         details.append("Nothing was delivered in the last five minutes.")
     elif p50 is not None and p95 is not None:
         details.append(f"Delivery latency: p50 {format_duration(p50)}, p95 {format_duration(p95)}.")
+    flow_text = "Mail is flowing."
+    if _lacks_script(state):
+        details.insert(0, f"Mail received over SMTP waits in {state.settings.queues.rabbitmq_inbox} for a script.")
+        flow_text = "No consumer script is connected."
+        if not state.traffic.all.total_until_now("received", now, 86_400):  # it may only send through the API or AMQP
+            flow_text = "The outbox is being delivered."
+        elif not alerts:
+            return Headline(text=flow_text, more=" ".join(details), tone="later")
     if not alerts:
-        text = "Mail is flowing. Nothing needs attention." if is_flowing else "No problems found."
+        text = f"{flow_text} Nothing needs attention." if is_flowing else "No problems found."
         return Headline(text=text, more=" ".join(details), tone="gone")
     if len(alerts) == 1 and not is_flowing:
         return Headline(text=f"{alerts[0].title}.", more=" ".join(details), tone="later")
     text = f"{spell_count(len(alerts), 'issue needs', 'issues need')} attention."
-    return Headline(text=f"Mail is flowing. {text}" if is_flowing else text, more=" ".join(details), tone="later")
+    return Headline(text=f"{flow_text} {text}" if is_flowing else text, more=" ".join(details), tone="later")
+
+
+def _lacks_script(state: ConsoleState) -> bool:
+    """Return whether received mail needs a consumer script, and none is connected."""
+    queues = state.settings.queues
+    depth = get_current_depth(state, queues.rabbitmq_inbox)
+    return queues.rabbitmq_inbox != queues.rabbitmq_outbox and depth is not None and not depth.consumers
 
 
 def _build_pipeline(state: ConsoleState, now: int) -> list[PipelineStage]:

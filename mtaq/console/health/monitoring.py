@@ -1,4 +1,4 @@
-"""Monitoring endpoints: ``/metrics`` for all processes, ``/live`` and ``/ready``."""
+"""Monitoring endpoints: ``/metrics`` for all processes, ``/live``, ``/ready`` and ``/status``."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 from fastapi import APIRouter, Request, Response
 from fastapi.responses import PlainTextResponse
 
+from mtaq.admin.alerts.state import read_verdict
 from mtaq.admin.diagnostics.health.metrics import build_gauges
 from mtaq.console.health.alerts import HealthMonitor
 from mtaq.console.health.dashboard import reconcile
@@ -76,3 +77,10 @@ async def ready(request: Request) -> Response:
     """Readiness probe: succeeds if the workers are reporting and connected to the broker."""
     is_ready = request.app.state.console.is_ready(int(time.time()))
     return PlainTextResponse("ready\n" if is_ready else "not ready\n", status_code=200 if is_ready else 503)
+
+
+@router.get("/status")
+async def status(request: Request) -> Response:
+    """For uptime monitors: succeeds if the relay's latest health assessment found nothing that needs attention."""
+    verdict = read_verdict(request.app.state.console.settings_now)
+    return PlainTextResponse(f"{verdict}\n", status_code=200 if verdict == "ok" else 503)

@@ -68,6 +68,7 @@ NEVER_SEEN = {
     "tls-reports/lock": "reports are published on the next day",
     "tls-reports/{day}.sent": "reports are published on the next day",
     ".taken/{id}.{file}": "exists only for a moment",
+    "console-certificate.json": "needs a console with its own certificate",
     "mtaq.queues.lock": "exists only for a moment",
     "journal/neighbours": "needs a second instance with its own journal",
     "journal/copied-until": "needs a database outage",
@@ -175,7 +176,7 @@ def exercised_relay(directory: Path, address: str, **options: object):
             smtp_auth="hardcoded://ada:secret", smtp_auth_plaintext_range="127.0.0.0/8",
             www_port=free_port(), www_auth="hardcoded://ada:secret", www_roles="ada=admin",
             dns_nameserver=f"127.0.0.1:{dns.port}", delivery_port=sink.port, delivery_allow_private="true",
-            delivery_tls_policies="mta-sts", smtp_default_ips="127.0.0.1",
+            delivery_tls_policies="mta-sts", smtp_default_ips="127.0.0.1", alert_interval=1,
             feedback_address="bounces@feedback.example.org", feedback_suppress="true",
             unsubscribe_url="https://feedback.example.org/unsubscribe", unsubscribe_port=free_port(),
             smarthost=provider.address, smarthost_username=USER, smarthost_oauth2_token_url=tokens.url,
@@ -199,6 +200,7 @@ def exercised_relay(directory: Path, address: str, **options: object):
         use_console(relay, token)
         use_outbox(relay, sink, provider)
         use_script(relay, directory / "script.py")
+        wait_until((directories[Location.DATA] / catalogue.ALERTS).exists, "the health assessment")
         yield relay, Inventory(relay, directories)
 
 

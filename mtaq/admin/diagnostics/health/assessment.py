@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterable, Iterator
 from mtaq.admin.diagnostics.certificates import CHAIN_FIX, EXPIRY_WARNING, describe_missing_issuer
 from mtaq.admin.diagnostics.finding import ERROR, WARNING
 from mtaq.admin.diagnostics.health import backlog, delivery, outages, scripts, source_ips
-from mtaq.admin.diagnostics.health.observation import Disk, Observation
+from mtaq.admin.diagnostics.health.observation import Observation
 from mtaq.admin.diagnostics.health.problem import Problem
+from mtaq.admin.diagnostics.health.resources import Disk
 
 #: A large disk is nearly full when its free space is below both of these.
 LOW_DISK_FRACTION, LOW_DISK_BYTES = 0.05, 2 * 10**9

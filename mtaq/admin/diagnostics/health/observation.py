@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shutil
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -12,12 +11,20 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mtaq.admin.diagnostics.certificates import CertificateInfo, read_certificates
-from mtaq.admin.diagnostics.directories import nearest_existing_path
+from mtaq.admin.diagnostics.certificates import CertificateInfo
+from mtaq.admin.diagnostics.health.instance_settings import combine_settings, query_settings
 from mtaq.admin.diagnostics.health.processes import TIMEOUT_S, ProcessHealth, query_processes
 from mtaq.admin.diagnostics.health.recent_mail import RecentMail, read_recent_mail
-from mtaq.broker.address import EmbeddedAddress, parse_addresses
+from mtaq.admin.diagnostics.health.resources import (
+    Disk,
+    Resources,
+    find_embedded_queue_directory,
+    query_resources,
+    read_console_certificates,
+    read_resources,
+)
 from mtaq.broker.connect import connection
+from mtaq.broker.port import Broker
 from mtaq.broker.setup import get_limited_queues, inspect_script_queues, required_queues
 from mtaq.config import Settings
 from mtaq.model.errors import MtaqError
@@ -30,7 +37,6 @@ from mtaq.rules.trim_limits import read_trim_limits
 from mtaq.storage import catalogue
 from mtaq.storage.content.store import open_message_store
 from mtaq.storage.postgresql.ip_owners import UnavailableIp
-from mtaq.storage.sqlite.disk_space import DiskSpace, measure_disk_space
 from mtaq.storage.stores import open_stores
 
 RULE_TYPES = ("pauses", "throttles", "routes", "dkim_keys", "pools", "sources")
@@ -51,15 +57,6 @@ class QueueStatus(NamedTuple):
     error: str = ""
 
 
-class Disk(NamedTuple):
-    """The file system that contains *directory*. *key* is the configuration key that sets the directory."""
-
-    key: str
-    directory: Path
-    space: DiskSpace
-    size_bytes: int
-
-
 @dataclass(kw_only=True)
 class Observation:
     """A snapshot of the relay's state; ``now`` is the Unix time at which it was taken.
@@ -70,6 +67,7 @@ class Observation:
         store_error: The error from probing the message store, if any.
         trim_limits: The ``results-limit`` in force for each queue; ``None`` if that is unknown or irrelevant.
         unavailable_ips: The source IPs that no host of the cluster can use, sorted by the host that last had them.
+        is_incomplete: Whether some files could not be inspected, so that problems may be missing.
     """
 
     settings: Settings
@@ -86,6 +84,7 @@ class Observation:
     mail: RecentMail = field(default_factory=RecentMail)
     disks: Sequence[Disk] = ()
     certificates: Sequence[CertificateInfo] = ()
+    is_incomplete: bool = False
 
     @property
     def queued(self) -> int | None:
@@ -100,16 +99,22 @@ async def observe(
     queues: QueueStatus | None = None,
     rules: Rules | None = None,
     previous: Observation | None = None,
+    broker: Broker | None = None,
 ) -> Observation:
     """Gather the current state of the relay.
 
     A caller that polls continuously can avoid requests by passing the *queues* and *rules* that it already tracks, and
-    its *previous* observation.
+    its *previous* observation, or a connected *broker*.
     """
+    run_directory = Path(settings.process.run_directory)
+    processes_task = asyncio.create_task(query_processes(run_directory))  # so that their timeouts overlap
+    reports_task = asyncio.create_task(query_resources(run_directory, TIMEOUT_S))
+    settings = combine_settings(settings, await query_settings(run_directory))
+    own_resources = Resources()
     observation = Observation(settings=settings, now=time.time(), rules=rules or {})
 
     async def observe_processes_and_store() -> None:
-        observation.processes = await query_processes(Path(settings.process.run_directory))
+        observation.processes = await processes_task
         if previous is not None and 0 <= observation.now - previous.store_probed_at < _STORE_PROBE_INTERVAL_S:
             observation.store_error, observation.store_probed_at = previous.store_error, previous.store_probed_at
         else:
@@ -117,7 +122,7 @@ async def observe(
             observation.store_probed_at = observation.now
 
     async def observe_queues() -> None:
-        observation.queues = await _read_depths(settings) if queues is None else queues
+        observation.queues = await _read_depths(settings, broker) if queues is None else queues
         observation.trim_limits = await _read_trim_limits(settings, observation.queues, previous)
 
     async def observe_rules() -> None:
@@ -135,41 +140,54 @@ async def observe(
             observation.owners_read_at = observation.now
 
     def read_files() -> None:
-        observation.disks = measure_disks(settings)
-        observation.certificates = list(read_certificates(settings))
+        nonlocal own_resources
+        observation.certificates = read_console_certificates(run_directory)
         observation.mail = read_recent_mail(Path(settings.process.data_directory, catalogue.HISTORY))
+        own_resources = read_resources(settings)
 
     async def observe_files() -> None:
-        with contextlib.suppress(OSError):  # a hung disk also shows as an outage of the workers or the store
+        try:
             await run_in_thread(read_files, timeout_s=TIMEOUT_S)
+        except OSError:  # a hung disk also shows as an outage of the workers or the store
+            observation.is_incomplete = True
 
     await asyncio.gather(
         observe_processes_and_store(), observe_queues(), observe_rules(), observe_owners(), observe_files()
     )
+    _add_resources(observation, own_resources, await reports_task)
     return observation
+
+
+def _add_resources(observation: Observation, own_resources: Resources, replies: Sequence[Resources | None]) -> None:
+    """Add the state of the files. The supervisors' view counts, because this container may lack their volumes."""
+    reports = list(filter(None, replies))
+    observation.is_incomplete |= len(reports) < len(replies)
+    certificates = [*observation.certificates, *own_resources.certificates]
+    certificates += [certificate for report in reports for certificate in report.certificates]
+    certificates.sort(key=lambda certificate: certificate.expires_at, reverse=True)  # the last one of each path counts
+    observation.certificates = list({certificate.path: certificate for certificate in certificates}.values())
+    disks = [disk for report in reports or [own_resources] for disk in report.disks]
+    disks.sort(key=lambda disk: disk.space.free_bytes, reverse=True)
+    observation.disks = sorted({disk.key: disk for disk in disks}.values())
+    store_errors = [report.store_error for report in reports if report.store_error]
+    if store_errors or (reports and own_resources.store_error):
+        observation.store_error = "".join(store_errors[:1])
 
 
 def _describe_error(error: Exception) -> str:
     return str(error) or f"no response within {TIMEOUT_S:g} s"
 
 
-def _find_embedded_queue_directory(settings: Settings) -> Path | None:
-    address = parse_addresses(",".join(settings.queues.rabbitmq_address))
-    return address.path if isinstance(address, EmbeddedAddress) else None
-
-
-async def _read_depths(settings: Settings) -> QueueStatus:
+async def _read_depths(settings: Settings, broker: Broker | None) -> QueueStatus:
     depths: dict[str, QueueDepth | None] = {}
     try:
-        directory = _find_embedded_queue_directory(settings)
+        directory = find_embedded_queue_directory(settings)
         if directory is not None and not directory.exists():  # connecting would create it
             return QueueStatus({})
         # The outer timeout ends the wait for a hung broker to confirm that the connection is closed.
-        async with (
-            asyncio.timeout(TIMEOUT_S + 1),
-            asyncio.timeout(TIMEOUT_S),
-            connection(settings, polls=True) as broker,
-        ):
+        async with asyncio.timeout(TIMEOUT_S + 1), asyncio.timeout(TIMEOUT_S), contextlib.AsyncExitStack() as stack:
+            if broker is None:
+                broker = await stack.enter_async_context(connection(settings, polls=True))
             depths |= await broker.depths([spec.name for spec in required_queues(settings)])
             depths |= await inspect_script_queues(settings, broker)
     except (MtaqError, OSError) as error:
@@ -233,23 +251,3 @@ async def _probe_store(settings: Settings, processes: ProcessHealth) -> str:
     except (MtaqError, OSError) as error:
         return _describe_error(error)
     return ""
-
-
-def measure_disks(settings: Settings) -> list[Disk]:
-    """Measure the file systems of the data directory, the embedded queue and a local message store, once each."""
-    storage_address = settings.storage.storage_address
-    directories = {
-        "data-directory": Path(settings.process.data_directory),
-        "rabbitmq-address": _find_embedded_queue_directory(settings),
-        "storage-address": Path(storage_address.location)
-        if storage_address is not None and storage_address.kind == "dir"
-        else None,
-    }
-    disks: dict[int, Disk] = {}
-    for key, directory in directories.items():
-        if directory is not None:
-            with contextlib.suppress(OSError):
-                path = nearest_existing_path(directory.absolute())
-                disk = Disk(key, directory, measure_disk_space(path), shutil.disk_usage(path).total)
-                disks.setdefault(path.stat().st_dev, disk)
-    return list(disks.values())

@@ -12,6 +12,7 @@ from mtaq.admin.diagnostics.postgresql import CONNECTION_LIMIT_FIX
 from mtaq.broker.setup import is_embedded
 from mtaq.model.queue_message import STALLED, WAITING_FOR_DATABASE
 from mtaq.storage.postgresql.database import is_connection_limit
+from mtaq.telemetry.incidents import Incident
 
 _ROLE_NAMES = {"receive": "SMTP server worker", "deliver": "Delivery worker"}
 _BROKER_STATES = {"blocked": "is blocking publishers", "silent": "is not confirming messages"}
@@ -151,9 +152,17 @@ def check_tokens(observation: Observation) -> Iterator[Problem]:
 
 def check_recent_failures(observation: Observation) -> Iterator[Problem]:
     """Report failures that were logged in the last few minutes."""
+    incidents = [each for each in observation.processes.incidents if not _has_proxy_recovered(each, observation)]
     for event, (ttl_s, title, fix) in _RECENT_FAILURES.items():
-        for incident in sorted(observation.processes.incidents, key=lambda incident: -incident.at):
+        for incident in sorted(incidents, key=lambda incident: -incident.at):
             if incident.event == event and incident.subject != "console" and observation.now - incident.at < ttl_s:
                 text = as_sentence(incident.reason)
                 yield Problem(rule=event, severity=WARNING, title=title, text=text, fix=fix, since=incident.at)
                 break
+
+
+def _has_proxy_recovered(incident: Incident, observation: Observation) -> bool:
+    return incident.event == "delivery.proxy_failed" and any(
+        attempt.outcome == "delivered" and attempt.source == incident.subject and attempt.at > incident.at
+        for attempt in observation.mail.attempts
+    )

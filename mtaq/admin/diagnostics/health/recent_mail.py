@@ -40,6 +40,7 @@ class Attempt(NamedTuple):
         scope: The ``concerns`` log field.
         next_at: When a deferred message is retried.
         is_bounce: Whether the envelope sender is empty.
+        source: The source IP, if a connection was attempted.
     """
 
     at: float
@@ -54,6 +55,7 @@ class Attempt(NamedTuple):
     reply: str
     next_at: float
     is_bounce: bool = False
+    source: str = ""
 
     @property
     def domain(self) -> str:
@@ -170,6 +172,7 @@ def _parse_event(record: Record) -> Attempt | Arrival | None:
         reply=" ".join(reply[:_MAX_REPLY_CHARS].split()),
         next_at=_to_unix_time(record["next_attempt_at"]) if "next_attempt_at" in record else at,
         is_bounce=record.get("reverse_path") == "",
+        source=record.get("egress_source", ""),
     )
 
 

@@ -11,16 +11,19 @@ import pytest
 
 from mtaq.admin.diagnostics.certificates import CertificateInfo
 from mtaq.admin.diagnostics.health.assessment import assess
-from mtaq.admin.diagnostics.health.observation import Disk, Observation, QueueStatus
+from mtaq.admin.diagnostics.health.instance_settings import combine_settings
+from mtaq.admin.diagnostics.health.observation import Observation, QueueStatus, observe
 from mtaq.admin.diagnostics.health.problem import Problem
 from mtaq.admin.diagnostics.health.processes import ProcessHealth, WorkerHealth
 from mtaq.admin.diagnostics.health.recent_mail import read_recent_mail
-from mtaq.config import load
+from mtaq.admin.diagnostics.health.resources import Disk, Resources
+from mtaq.config import Settings, load
 from mtaq.model.queue_message import OldestMessage, QueueDepth
 from mtaq.rules.scopes import Scope
 from mtaq.rules.types.pause import Pause
 from mtaq.rules.types.throttle import Limits, Throttle
-from mtaq.runtime.ipc.run_directory import RunningSupervisor
+from mtaq.runtime.ipc.control_socket import ControlSocket
+from mtaq.runtime.ipc.run_directory import RunningSupervisor, register_supervisor
 from mtaq.storage.sqlite.disk_space import DiskSpace
 from mtaq.telemetry import event_types
 from mtaq.telemetry.event_types import Event
@@ -249,6 +252,39 @@ def test_failed_proxy_is_reported_at_once(harness: Harness) -> None:
     harness.log.write(event_types.DELIVERY_PROXY_FAILED, egress_source="192.0.2.21", reason="192.0.2.21 is unavailable")
     [problem] = harness.problems()
     assert (problem.rule, "192.0.2.21" in problem.text) == ("delivery.proxy_failed", True)
+    harness.record("delivery.delivered", -3600, egress_source="192.0.2.22")
+    assert harness.problems()
+    harness.record("delivery.delivered", -3601, egress_source="192.0.2.21")
+    assert harness.problems() == []
+
+
+def test_settings_of_other_containers_count_except_for_their_addresses() -> None:
+    def settings(**environ: str) -> Settings:
+        return load(path=None, environ={f"MTAQ_{key}": value for key, value in environ.items()}, overrides=[])
+
+    own = settings(RABBITMQ_DEAD="own")
+    other = settings(RABBITMQ_DEAD="other", RABBITMQ_LOCAL="local", RABBITMQ_ADDRESS="amqp://other.test/")
+    queues = combine_settings(own, [other]).queues
+    assert (queues.rabbitmq_dead, queues.rabbitmq_local) == ("own", "local")
+    assert queues.rabbitmq_address == own.queues.rabbitmq_address
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("store_error", ["", "not mounted"])
+async def test_container_without_the_store_volume_reports_what_the_relay_sees(tmp_path: Path, store_error: str) -> None:
+    disk = Disk("storage-address", tmp_path / "store", DiskSpace(0, 1000), 10**6)
+
+    async def answer(request: dict[str, Any]) -> dict[str, Any]:
+        return Resources([], [disk], store_error).to_json() if request["command"] == "resources" else {}
+
+    options = [f"--{key}-directory={tmp_path}" for key in ("data", "run")]
+    options += [f"--rabbitmq-address=embedded://{tmp_path}/queue", f"--storage-address=dir://{disk.directory}"]
+    with register_supervisor(tmp_path, "receive"):
+        socket = ControlSocket(tmp_path / "receive.sock", answer)
+        await socket.start()
+        observation = await observe(load(path=None, environ={}, overrides=options))
+        await socket.close()
+    assert (observation.store_error, observation.disks) == (store_error, [disk])
 
 
 def test_route_problem_is_reported_instead_of_the_deferrals_it_causes(harness: Harness) -> None:

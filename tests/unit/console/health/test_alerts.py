@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -80,6 +81,24 @@ async def test_pause_of_all_mail_becomes_dashboard_headline(harness: Harness) ->
     assert alert.button is not None
     assert (alert.button.method, alert.button.path) == ("DELETE", f"/pauses/{pause.id}")
     assert "pauses" in (await harness.console.frame()).badges
+
+
+@pytest.mark.parametrize(
+    ("inbox", "consumers", "received", "is_flowing", "tone"),
+    [("inbox", 1, 5, True, "gone"), ("outbox", 0, 5, True, "gone"), ("inbox", 0, 5, False, "later"),
+     ("inbox", 0, 0, False, "gone")],
+    ids=["script", "no script needed", "script stopped", "API only"],
+)  # fmt: skip
+async def test_mail_is_not_flowing_without_a_script(
+    harness: Harness, inbox: str, consumers: int, received: int, is_flowing: bool, tone: str
+) -> None:
+    settings = harness.state.settings
+    harness.state.settings = replace(settings, queues=replace(settings.queues, rabbitmq_inbox=inbox))
+    harness.state.queues.depths["inbox"] = QueueDepth(0, consumers)
+    harness.report(["delivery.delivered", SITE, "", "", 5], ["message.accepted", "", "", "", received], at=harness.now)
+    await harness.console._health.refresh()
+    headline = (await harness.console.dashboard()).headline
+    assert ("Mail is flowing" in headline.text, headline.tone) == (is_flowing, tone)
 
 
 def test_tag_pause_is_not_described_as_pausing_all_mail(harness: Harness) -> None:
