@@ -10,6 +10,7 @@
 
 _shtab_mtaq_commands() {
   local _commands=(
+    alert:'test the targets in alert-url'
     block:'block client IPs and networks'
     cancel:'cancel queued messages, by ID or by search'
     check-auth:'test an SMTP AUTH login; exits with 0 if accepted, 77 if rejected, 75 if the backend is down'
@@ -62,6 +63,13 @@ _shtab_mtaq_commands() {
     warm-up:'warm up new source IPs with daily sending caps'
   )
   _describe 'mtaq commands' _commands
+}
+
+_shtab_mtaq_alert_commands() {
+  local _commands=(
+    test:'send a test alert to each target; exits with 1 unless all of them accept it'
+  )
+  _describe 'mtaq alert commands' _commands
 }
 
 _shtab_mtaq_block_commands() {
@@ -306,6 +314,22 @@ _shtab_mtaq_options=(
 
 # guard to ensure default positional specs are added only once per session
 _shtab_mtaq_defaults_added=0
+
+_shtab_mtaq_alert_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_alert_defaults_added=0
+
+_shtab_mtaq_alert_test_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "--json[print JSON]"
+  "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_mtaq_alert_test_defaults_added=0
 
 _shtab_mtaq_block_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
@@ -589,6 +613,8 @@ _shtab_mtaq_config_check_options=(
   "--history-subjects=[history-subjects]:history-subjects:"
   "--traces-endpoint=[traces-endpoint]:traces-endpoint:"
   "--traces-percent=[traces-percent]:traces-percent:"
+  "--alert-url=[alert-url]:alert-url:"
+  "--alert-interval=[alert-interval]:alert-interval:"
   "--www-port=[www-port]:www-port:"
   "--www-secure-port=[www-secure-port]:www-secure-port:"
   "--www-ip=[www-ip]:www-ip:"
@@ -798,6 +824,8 @@ _shtab_mtaq_config_show_options=(
   "--history-subjects=[history-subjects]:history-subjects:"
   "--traces-endpoint=[traces-endpoint]:traces-endpoint:"
   "--traces-percent=[traces-percent]:traces-percent:"
+  "--alert-url=[alert-url]:alert-url:"
+  "--alert-interval=[alert-interval]:alert-interval:"
   "--www-port=[www-port]:www-port:"
   "--www-secure-port=[www-secure-port]:www-secure-port:"
   "--www-ip=[www-ip]:www-ip:"
@@ -1002,6 +1030,8 @@ _shtab_mtaq_deliver_options=(
   "--history-subjects=[history-subjects]:history-subjects:"
   "--traces-endpoint=[traces-endpoint]:traces-endpoint:"
   "--traces-percent=[traces-percent]:traces-percent:"
+  "--alert-url=[alert-url]:alert-url:"
+  "--alert-interval=[alert-interval]:alert-interval:"
   "--www-port=[www-port]:www-port:"
   "--www-secure-port=[www-secure-port]:www-secure-port:"
   "--www-ip=[www-ip]:www-ip:"
@@ -1763,6 +1793,8 @@ _shtab_mtaq_receive_options=(
   "--history-subjects=[history-subjects]:history-subjects:"
   "--traces-endpoint=[traces-endpoint]:traces-endpoint:"
   "--traces-percent=[traces-percent]:traces-percent:"
+  "--alert-url=[alert-url]:alert-url:"
+  "--alert-interval=[alert-interval]:alert-interval:"
   "--www-port=[www-port]:www-port:"
   "--www-secure-port=[www-secure-port]:www-secure-port:"
   "--www-ip=[www-ip]:www-ip:"
@@ -2270,6 +2302,8 @@ _shtab_mtaq_run_options=(
   "--history-subjects=[history-subjects]:history-subjects:"
   "--traces-endpoint=[traces-endpoint]:traces-endpoint:"
   "--traces-percent=[traces-percent]:traces-percent:"
+  "--alert-url=[alert-url]:alert-url:"
+  "--alert-interval=[alert-interval]:alert-interval:"
   "--www-port=[www-port]:www-port:"
   "--www-secure-port=[www-secure-port]:www-secure-port:"
   "--www-ip=[www-ip]:www-ip:"
@@ -2512,6 +2546,7 @@ _shtab_mtaq_source_set_defaults_added=0
 _shtab_mtaq_status_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
   "--json[print JSON]"
+  "--strict[also exit with 1 if there is any problem]"
   "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
 )
 
@@ -2930,6 +2965,7 @@ _shtab_mtaq() {
       (( CURRENT += 1 ))
       curcontext="${curcontext%:*:*}:_shtab_mtaq-$line[1]:"
       case $line[1] in
+        alert) _shtab_mtaq_alert ;;
         block) _shtab_mtaq_block ;;
         cancel) _arguments -C -s $_shtab_mtaq_cancel_options ;;
         check-auth) _arguments -C -s $_shtab_mtaq_check_auth_options ;;
@@ -2980,6 +3016,29 @@ _shtab_mtaq() {
         trace) _arguments -C -s $_shtab_mtaq_trace_options ;;
         version) _arguments -C -s $_shtab_mtaq_version_options ;;
         warm-up) _shtab_mtaq_warm_up ;;
+      esac
+  esac
+}
+
+_shtab_mtaq_alert() {
+  local context state line curcontext="$curcontext" one_or_more='(*)' remainder='(-)*:' default='*::: :->alert'
+
+  # Add default positional/remainder specs only if none exist, and only once per session
+  if (( ! _shtab_mtaq_alert_defaults_added )); then
+    if (( ${_shtab_mtaq_alert_options[(I)${(q)one_or_more}*]} +          ${_shtab_mtaq_alert_options[(I)${(q)remainder}*]} +          ${_shtab_mtaq_alert_options[(I)${(q)default}]} == 0 )); then
+      _shtab_mtaq_alert_options+=(': :_shtab_mtaq_alert_commands' '*::: :->alert')
+    fi
+    _shtab_mtaq_alert_defaults_added=1
+  fi
+  _arguments -C -s $_shtab_mtaq_alert_options
+
+  case $state in
+    alert)
+      words=($line[1] "${words[@]}")
+      (( CURRENT += 1 ))
+      curcontext="${curcontext%:*:*}:_shtab_mtaq_alert-$line[1]:"
+      case $line[1] in
+        test) _arguments -C -s $_shtab_mtaq_alert_test_options ;;
       esac
   esac
 }

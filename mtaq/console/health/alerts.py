@@ -31,6 +31,8 @@ _ALERT_BUTTONS = {
     "outbox": Button(label="Open queues", path="/queues"),
     "unread": Button(label="Open queues", path="/queues"),
     "dead": Button(label="View dead letters", path="/queues#dead"),
+    "held": Button(label="View held mail", path="/queues#held"),
+    "script-errors": Button(label="Open queues", path="/queues"),
     "pauses": Button(label="Open pauses", path="/pauses"),
     "flood": Button(label="Open limits", path="/limits"),
     "stuck": Button(label="Open sites", path="/sites"),
@@ -68,7 +70,11 @@ class HealthMonitor:
         settings = self._state.settings_in_force = await read_settings_in_force(self._state.settings)
         await asyncio.to_thread(publish_console_certificates, self._state.settings)
         self._observation = await observe(
-            settings, queues=self.queue_status(), rules=self._state.rules, previous=self._observation
+            settings,
+            queues=self.queue_status(),
+            rules=self._state.rules,
+            previous=self._observation,
+            broker=self._state.queues.broker,
         )
         self.reassess(time.time())
 

@@ -13,7 +13,7 @@ from mtaq.console.snapshot import ConsoleState
 
 _PAGE_BY_ALERT = {
     **dict.fromkeys(("deferred", "failed", "stuck", "destination", "backoff"), "sites"),
-    **dict.fromkeys(("dead", "inbox", "outbox", "unread"), "queues"),
+    **dict.fromkeys(("dead", "held", "inbox", "outbox", "script-errors", "unread"), "queues"),
     **dict.fromkeys(("pauses", "route"), "pauses"),
 }
 

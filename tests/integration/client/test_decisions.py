@@ -177,6 +177,11 @@ def test_held_mail_waits_until_it_is_released_or_rejected(installation):
     held = json.loads(installation.command("release", "--list", "--json"))
     assert {(each["recipient"], each["reason"]) for each in held} == {(to, "needs approval") for to in recipients}
 
+    status = json.loads(installation.command("status", "--json"))
+    assert [(each["rule"], each["messages"]) for each in status["problems"] if each["rule"] in ("dead", "held")] == [
+        ("held", 5)
+    ]
+
     dead = installation.queues["dead"]
     assert json.loads(installation.command("requeue", "--json"))["requeued"] == 0
     for flag in ("--dry-run", "--yes"):

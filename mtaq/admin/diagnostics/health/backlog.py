@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from mtaq.admin.diagnostics.finding import ERROR, WARNING
 from mtaq.admin.diagnostics.health.observation import Observation
 from mtaq.admin.diagnostics.health.problem import Problem, count_messages
+from mtaq.admin.diagnostics.health.set_aside import MAX_SAMPLED
 from mtaq.broker.setup import get_limited_queues, get_result_queue_names
 from mtaq.rules.rule import Rule
 from mtaq.rules.scopes import Scope
@@ -38,17 +39,30 @@ def check_outbox(observation: Observation) -> Iterator[Problem]:
         )  # fmt: skip
 
 
-def check_unread_queues(observation: Observation) -> Iterator[Problem]:
-    """Report dead letters, and local mail or results that pile up without a consumer."""
-    queue_settings, depths = observation.settings.queues, observation.queues.depths
-    if (dead_letter_depth := depths.get(queue_settings.rabbitmq_dead)) is not None and dead_letter_depth.ready:
+def check_dead_letters(observation: Observation) -> Iterator[Problem]:
+    """Report dead letters, and the held mail in the same queue."""
+    queue = observation.settings.queues.rabbitmq_dead
+    if (depth := observation.queues.depths.get(queue)) is None:
+        return
+    held_count = min(observation.set_aside.held, depth.ready)
+    if held_count < min(depth.ready, MAX_SAMPLED):
+        dead_count = depth.ready - held_count
         yield Problem(
-            rule="dead", severity=WARNING, title=f"{count_messages(dead_letter_depth.ready)} in the dead-letter queue",
+            rule="dead", severity=WARNING, title=f"{count_messages(dead_count)} in the dead-letter queue",
             text="Senders are not notified.",
-            fix=f"See why with `mtaq queue peek {queue_settings.rabbitmq_dead}`, fix the cause, and run `mtaq "
-            "requeue`.",
-            messages=dead_letter_depth.ready,
+            fix=f"See why with `mtaq queue peek {queue}`, fix the cause, and run `mtaq requeue`.", messages=dead_count,
         )  # fmt: skip
+    if held_count:
+        lower_bound = "At least " if depth.ready > MAX_SAMPLED else ""
+        yield Problem(
+            rule="held", severity=WARNING, title=f"{lower_bound}{count_messages(held_count)} held for approval",
+            fix="See why with `mtaq release --list`, and release or reject each one.", messages=held_count,
+        )  # fmt: skip
+
+
+def check_unread_queues(observation: Observation) -> Iterator[Problem]:
+    """Report local mail or results that pile up without a consumer."""
+    queue_settings, depths = observation.settings.queues, observation.queues.depths
     yield from _check_results_limit(observation)
     thresholds = dict.fromkeys(get_result_queue_names(observation.settings), MAX_UNREAD_RESULTS)
     for name in get_limited_queues(observation.settings):

@@ -23,6 +23,7 @@ from mtaq.admin.diagnostics.health.resources import (
     read_console_certificates,
     read_resources,
 )
+from mtaq.admin.diagnostics.health.set_aside import SetAside, read_set_aside
 from mtaq.broker.connect import connection
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import get_limited_queues, inspect_script_queues, required_queues
@@ -81,6 +82,7 @@ class Observation:
     unavailable_ips: Sequence[UnavailableIp] = ()
     owners_read_at: float = 0.0
     trim_limits: Mapping[str, int] | None = None
+    set_aside: SetAside = field(default_factory=SetAside)
     mail: RecentMail = field(default_factory=RecentMail)
     disks: Sequence[Disk] = ()
     certificates: Sequence[CertificateInfo] = ()
@@ -124,6 +126,9 @@ async def observe(
     async def observe_queues() -> None:
         observation.queues = await _read_depths(settings, broker) if queues is None else queues
         observation.trim_limits = await _read_trim_limits(settings, observation.queues, previous)
+        observation.set_aside = SetAside() if previous is None else previous.set_aside
+        if (dead := observation.queues.depths.get(settings.queues.rabbitmq_dead)) is not None:
+            observation.set_aside = await read_set_aside(settings, broker, dead.ready, observation.set_aside)
 
     async def observe_rules() -> None:
         try:

@@ -1,4 +1,4 @@
-"""Health checks for consumer scripts that are stopped, hung or too slow."""
+"""Health checks for consumer scripts that are stopped, failing, hung or too slow."""
 
 from __future__ import annotations
 
@@ -44,6 +44,19 @@ def check_scripts(observation: Observation) -> Iterator[Problem]:
                 title="Your script is falling behind" if queue == inbox else f"The script on {queue} is falling behind",
                 text=text, fix="Check whether the script hangs, or run more copies of it.", messages=depth.queued,
             )  # fmt: skip
+
+
+def check_script_errors(observation: Observation) -> Iterator[Problem]:
+    """Report the messages that ``mtaq script`` is retrying after an exception."""
+    for failures in observation.set_aside.failures:
+        exception = f" One failed with: {failures.exception}" if failures.exception else ""
+        yield Problem(
+            rule=f"script-errors {failures.queue}", severity=WARNING,
+            title=f"The script on {failures.queue} is raising exceptions",
+            text=f"{count_messages(failures.messages)} waiting for another try.{exception}",
+            fix="Find the traceback in the script's log and fix the cause; `mtaq flush --all` then retries at once.",
+            messages=failures.messages, since=failures.since,
+        )  # fmt: skip
 
 
 def _find_oldest(mail: RecentMail, queue: str, depth: QueueDepth, now: float) -> OldestMessage | None:
