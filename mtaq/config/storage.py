@@ -14,7 +14,16 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from mtaq.config.addresses import mask_urls
 from mtaq.config.option import option
-from mtaq.config.values import choice, integer, optional, parse_byte_count, parse_whole_seconds, queue_name, split_list
+from mtaq.config.values import (
+    choice,
+    integer,
+    optional,
+    parse_byte_count,
+    parse_byte_count_or_zero,
+    parse_whole_seconds,
+    queue_name,
+    split_list,
+)
 
 StorageKind = Literal["dir", "s3", "gs", "azure", "http"]
 StoragePolicy = Literal["all", "in", "out", "none"]
@@ -190,6 +199,10 @@ class StorageOptions:
         doc="A message received by SMTP, the spool or the API is also kept in the store if its size times its number "
             "of recipients is larger than this. If the store is unavailable, such a message stays in the queues. If "
             "empty, only `storage-threshold` applies.")
+    storage_reserve: int | None = option(
+        optional(parse_byte_count_or_zero), "", example="2GB",
+        doc="Free space that a directory store leaves on its disk for the queues. Messages over `storage-threshold` "
+            "get `452` instead of using it. If empty, a quarter of the disk, but at most 1 GB.")
     storage_ttl: int = option(
         parse_whole_seconds, "604800", unit="seconds",
         doc="How long content is kept beyond `max-delivertime`. Content that a queued message refers to is kept "

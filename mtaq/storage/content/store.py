@@ -21,6 +21,7 @@ from mtaq.model.stored_key import StoredKey, get_origin_store_id, new_object_nam
 from mtaq.protocols.mime.headers import MAX_HEADER_BYTES, body_start
 from mtaq.storage.content.directory import DirectoryBackend
 from mtaq.storage.content.objects import StorageBackend, Upload
+from mtaq.storage.content.space import SpaceGuard
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -34,6 +35,7 @@ class MessageStore:
 
     Attributes:
         backend: The blocking storage backend.
+        guard: Limits what ``put`` and ``open_writer`` accept. Scripts have none: their mail is already accepted.
     """
 
     def __init__(self, address: StorageAddress, *, timeout_s: float, threads: int) -> None:
@@ -53,6 +55,7 @@ class MessageStore:
             from mtaq.storage.content.bucket import BucketBackend
 
             self.backend = BucketBackend(address, timeout_s=timeout_s)
+        self.guard: SpaceGuard | None = None
         self._timeout_s = timeout_s
         self._executor = ThreadPoolExecutor(threads, thread_name_prefix="store")
 
@@ -103,6 +106,8 @@ class MessageStore:
 
         def put() -> StoredKey:
             object_name = name or new_object_name(self.read_id())
+            if self.guard is not None:
+                self.guard.check(len(content))
             self.write(object_name, content, is_new=not name)
             return StoredKey(object_name, copies, header_bytes, len(content), hashlib.sha256(content).hexdigest())
 
@@ -224,7 +229,9 @@ def open_message_store(options: StorageOptions) -> MessageStore | None:
     """Create the configured message store, or return ``None`` if there is none."""
     if options.storage_address is None:
         return None
-    return MessageStore(options.storage_address, timeout_s=options.storage_timeout, threads=options.storage_threads)
+    store = MessageStore(options.storage_address, timeout_s=options.storage_timeout, threads=options.storage_threads)
+    store.guard = SpaceGuard(options)
+    return store
 
 
 class ContentWriter:
@@ -257,8 +264,11 @@ class ContentWriter:
         return self._upload
 
     def _write(self, data: bytes) -> None:
+        upload = self._open()
+        if self._store.guard is not None:
+            self._store.guard.check(len(data))
         self._hasher.update(data)
-        self._open().write(data)
+        upload.write(data)
 
     async def finish(self) -> StoredKey:
         """Make the content durable and return its key.
