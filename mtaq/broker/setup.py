@@ -57,7 +57,7 @@ def create_broker(settings: Settings, name: str, *, settle_within_s: float = 0.0
             settle_within_s=settle_within_s,
             name=f"mtaq {name} on {settings.process.server_id}",
             plain_queues=(USUAL_PLAIN_QUEUES | plain_queues) - {queues.rabbitmq_outbox},
-            has_host_queues=not settings.database_address.startswith("sqlite:"),
+            has_host_queues=settings.is_cluster,
             polled_outbox=queues.rabbitmq_outbox if polls else None,
         )
     )

@@ -81,6 +81,11 @@ class Settings:
         return self.state.database_address or f"sqlite://{directory}/{catalogue.RULES_DB.name}"
 
     @property
+    def is_cluster(self) -> bool:
+        """Whether the rule database is one that several hosts can share."""
+        return not self.database_address.startswith("sqlite:")
+
+    @property
     def uses_default_dsn_queue(self) -> bool:
         """Whether ``rabbitmq-dsn`` is unset. An empty value counts as set."""
         return "rabbitmq-dsn" not in self.raw_values

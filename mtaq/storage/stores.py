@@ -45,8 +45,7 @@ def open_stores(settings: Settings, events: EventLog | None = None) -> Stores:
     Args:
         events: Receives database outages; ``None`` for a command, which reports errors itself.
     """
-    is_local = settings.database_address.startswith("sqlite:")
-    return Stores(settings, events) if is_local else SharedStores(settings, events)
+    return SharedStores(settings, events) if settings.is_cluster else Stores(settings, events)
 
 
 class Stores:

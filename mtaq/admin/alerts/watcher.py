@@ -97,8 +97,11 @@ class HealthWatcher:
         if not change.problems:
             self._events.write(HEALTH_RESOLVED, check=change.alert.rules[0], reason=change.alert.title)
         for problem in change.problems[:MAX_LISTED_PROBLEMS]:
-            event = HEALTH_ERROR if problem.level == "error" else HEALTH_WARNING
-            self._events.write(event, check=problem.rule, reason=problem.to_finding().text, fix=problem.fix)
+            reason = problem.to_finding().text
+            if problem.level == "error":
+                self._events.write(HEALTH_ERROR, check=problem.rule, reason=reason, fix=problem.fix)
+            else:
+                self._events.write(HEALTH_WARNING, check=problem.rule, reason=reason, fix=problem.fix)
 
     def _find_unsent(self, url: str) -> Notification | None:
         unsent = (each for each in self._tracker.state.notifications if fingerprint(url) not in each.sent_to)

@@ -141,4 +141,6 @@ async def call_async_handler(handler: Handler, message: ScriptMessage) -> Handle
 
 
 def _start_thread(target: Callable[[], None]) -> None:
-    threading.Thread(target=target, name="mtaq script", daemon=True).start()  # a hung script must not prevent the exit
+    threading.Thread(
+        target=target, name="script worker", daemon=True
+    ).start()  # a hung script must not prevent the exit

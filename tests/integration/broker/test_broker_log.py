@@ -26,7 +26,7 @@ def read_errors(node: RabbitNode) -> list[str]:
     """Return the logged errors that concern the virtual host of *node*."""
     address = parse_addresses(node.address)
     assert isinstance(address, RabbitMQAddress)
-    node.evaluate("[logger_std_h:filesync(Id) || Id <- logger:get_handler_ids()].")
+    node.evaluate("[catch Module:filesync(Id) || #{id := Id, module := Module} <- logger:get_handler_config()].")
     text = "".join(path.read_text() for path in (node.directory / "log").glob("*.log"))
     return re.findall(rf"\[error\].*operation .*{address.vhost}.*", text)
 

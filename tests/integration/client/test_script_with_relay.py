@@ -23,7 +23,7 @@ def test_failing_mail_is_reported_traced_flushed_and_finally_bounced(request, tm
     address = f"embedded://{tmp_path}/queue" if broker == "embedded" else request.getfixturevalue("rabbitmq").address
     sink = Sink(tmp_path)
     relay = Relay(
-        tmp_path, address, smarthost_hostname="127.0.0.1", smarthost_port=sink.port, rabbitmq_dsn="outbox",
+        tmp_path, address, smarthost="127.0.0.1", smarthost_port=sink.port, rabbitmq_dsn="outbox",
         storage_address=tmp_path / "store", storage_threshold="10KB",
     )  # fmt: skip
     script = HandlerScript(tmp_path, address, SOURCE.format(fixed=str(tmp_path / "fixed")))

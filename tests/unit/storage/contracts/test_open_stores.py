@@ -68,15 +68,15 @@ def test_stores_are_constructed_in_one_place_and_never_told_apart():
     assert [file for file, call in type_checks if names & set(map(name_of, ast.walk(call.args[1])))] == []
 
 
-def test_only_the_factory_inspects_the_database_address():
+def test_only_the_settings_inspect_the_database_address():
     attributes = [(file, node) for file, node in list_nodes("database_address") if isinstance(node, ast.Attribute)]
-    assert [file for file, node in attributes if name_of(node.value) == "database_address"] == ["stores.py"]
+    assert [file for file, node in attributes if name_of(node.value) == "database_address"] == ["settings.py"]
 
 
 def test_only_cluster_features_ask_whether_there_is_a_cluster():
     """They are the console's host list, the relay of live statistics, and the instance ID that peers compare."""
     files = {file for file, node in list_nodes("is_cluster") if name_of(node) == "is_cluster"}
-    assert files == {"stores.py", "snapshot.py", "main.py", "worker.py"}
+    assert files == {"stores.py", "setup.py", "snapshot.py", "main.py", "worker.py"}
 
 
 @pytest.mark.slow
