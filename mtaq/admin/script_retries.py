@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from mtaq.broker.port import Broker
@@ -33,10 +34,10 @@ async def list_retry_queues(settings: Settings, broker: Broker, *, allow_cached:
     return find_retry_queues(await broker.list_queues(allow_cached=allow_cached), is_embedded=is_embedded(settings))
 
 
-async def read_script_failures(settings: Settings, broker: Broker) -> list[ScriptFailures]:
+async def read_script_failures(broker: Broker, scripts: Iterable[RetryQueues]) -> list[ScriptFailures]:
     """Return the failures of each script that has any. Queues that this broker user may not read are left out."""
     found = []
-    for retry_queues in await list_retry_queues(settings, broker, allow_cached=True):
+    for retry_queues in scripts:
         with contextlib.suppress(BrokerError):
             found.append(await _read_failures(broker, retry_queues))
     return [failures for failures in found if failures.messages]

@@ -128,7 +128,9 @@ async def observe(
         observation.trim_limits = await _read_trim_limits(settings, observation.queues, previous)
         observation.set_aside = SetAside() if previous is None else previous.set_aside
         if (dead := observation.queues.depths.get(settings.queues.rabbitmq_dead)) is not None:
-            observation.set_aside = await read_set_aside(settings, broker, dead.ready, observation.set_aside)
+            observation.set_aside = await read_set_aside(
+                settings, broker, dead.ready, observation.set_aside, is_listing_cached=queues is not None
+            )
 
     async def observe_rules() -> None:
         try:
