@@ -11,7 +11,15 @@ import orjson
 
 from mtaq.broker.port import Broker
 from mtaq.broker.requeue import parse_properties
-from mtaq.model.amqp_headers import ARRIVED_HEADER, DEAD_QUEUE_HEADER, REDELIVERED_HEADER, REQUEUE, is_returned_result
+from mtaq.model.amqp_headers import (
+    ARRIVED_HEADER,
+    BOUNCED,
+    DEAD_QUEUE_HEADER,
+    EXPIRY_HEADER,
+    REDELIVERED_HEADER,
+    REQUEUE,
+    is_returned_result,
+)
 from mtaq.model.errors import BadMessage, UnconfirmedPublish
 from mtaq.model.queue_message import (
     OUTBOX_TYPE,
@@ -91,11 +99,21 @@ async def requeue_dead(
 def _copy_for_requeue(message: ScannedMessage) -> QueueMessage:
     """Copy *message* without its dead-letter headers, and mark it as a possible duplicate."""
     headers = REQUEUE.keep_headers(message.headers) | REDELIVERED_HEADER.write()
-    return copy_for_republish(message, headers, type=OUTBOX_TYPE)
+    copy = copy_for_republish(message, headers, type=OUTBOX_TYPE)
+    return replace(copy, body=_disable_dsn(copy.body)) if EXPIRY_HEADER.read(headers) == BOUNCED else copy
+
+
+def _disable_dsn(body: bytes) -> bytes:
+    """Prevent a second bounce. A script may drop AMQP headers, but passes on the JSON."""
+    properties = parse_properties(body)
+    with contextlib.suppress(TypeError):  # malformed, so it will be dead-lettered again
+        return orjson.dumps({**properties, "queues": {**(properties.get("queues") or {}), "dsn": None}})
+    return body
 
 
 def _copy_for_resend(message: ScannedMessage) -> QueueMessage:
-    copy, properties, body = _copy_for_requeue(message), parse_properties(message.body), message.body
+    copy = _copy_for_requeue(message)
+    properties, body = parse_properties(copy.body), copy.body
     if any(name in properties for name in _LIFETIME_PROPERTIES):
         with contextlib.suppress(TypeError):  # nested too deeply, so it will be dead-lettered again
             body = orjson.dumps({name: value for name, value in properties.items() if name not in _LIFETIME_PROPERTIES})

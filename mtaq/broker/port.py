@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, Protocol
 
+from mtaq.model.amqp_headers import Headers
 from mtaq.model.queue_message import (
     BrokerState,
     QueueDelivery,
@@ -37,6 +38,10 @@ REMOVE: Final = Removal.REMOVE
 #: Returns the message to publish in place of a scanned one, or ``None`` to leave it. It runs in the event loop, so it
 #: must not block, and it must not raise on malformed messages.
 ScanSelector = Callable[[ScannedMessage], QueueMessage | Removal | None]
+
+#: Given consecutive messages, returns the AMQP headers to add to each.
+Reviser = Callable[[Sequence[ScannedMessage]], Awaitable[Sequence[Headers]]]
+REVISION_BATCH_SIZE: Final = 100
 
 
 class Consumer(Protocol):
@@ -169,6 +174,19 @@ class Broker(Protocol):
 
         Raises:
             BrokerError: The broker is unavailable, or the queue does not exist.
+        """
+
+    async def revise(self, queue: str, revise_batch: Reviser) -> int | None:
+        """Pass all ready messages to *revise_batch*, a few at a time, and add the headers that it returns.
+
+        Memory use does not grow with the queue, and the order is kept, except relative to messages that arrive
+        meanwhile. On RabbitMQ, no other reader gets a batch while the callback runs, and a crash can duplicate one.
+
+        Returns:
+            The number of messages, or ``None`` if a RabbitMQ queue was left alone because it has a consumer.
+
+        Raises:
+            BrokerError: The queue could not be read, or a message could not be replaced. Completed changes remain.
         """
 
     async def depths(self, queues: Sequence[str]) -> Mapping[str, QueueDepth | None]:

@@ -20,6 +20,7 @@ from mtaq.config.process import GRACE_S
 from mtaq.deliver.attempt import AttemptRunner
 from mtaq.deliver.connector import Connector
 from mtaq.deliver.contents import ContentLoader
+from mtaq.deliver.dead_letter_bounces import DeadLetterBouncer
 from mtaq.deliver.delays.auto_requeue import AutoRequeuer
 from mtaq.deliver.delays.release import ReleasePolicy
 from mtaq.deliver.idempotency import DuplicateFilter
@@ -160,6 +161,9 @@ class DeliveryPipeline:
             names, broker=resources.broker, content_loader=resources.content_loader, declare=resources.declare,
             events=events, clock=clock, sleep=resources.sleep,
         )  # fmt: skip
+        self.dead_letter_bouncer = DeadLetterBouncer(
+            options, names, broker=resources.broker, publisher=publisher, rules=rules, events=events, clock=clock
+        )
         on_outcome = None if resources.feedback is None else partial(apply_feedback, resources.feedback, router)
         self.service: DeliveryService = DeliveryService(
             options, names, broker=resources.broker, hosts=resources.hosts, journal=resources.journal, rules=rules,
@@ -322,6 +326,8 @@ class DeliveryWorker:
         tasks = await stack.enter_async_context(BackgroundTasks(self._events))
         if self._store is not None and settings.storage.storage_policy != "none" and self._is_first_worker:
             tasks.start(sweep_store(self._store, self._broker, settings, self._events))
+        if self._is_first_worker:
+            tasks.keep_running(partial(pipeline.dead_letter_bouncer.run, Path(settings.process.data_directory)))
         tasks.keep_running(self._watch_broker)
 
     async def _start_results_limiter(self) -> None:

@@ -24,6 +24,10 @@ TRANSITIONS: Final[list[Transition]] = []
 #: How the ``reason`` of a dead-lettered DSN begins.
 UNDELIVERABLE_BOUNCE_PREFIX: Final = "undeliverable bounce:"
 
+#: The values of ``EXPIRY_HEADER``.
+BOUNCED: Final = "bounced"
+NOT_BOUNCED: Final = "not bounced"
+
 _HELD: Final = "9999-01-01 00:00:00"
 _BOUNCE_SUFFIX: Final = " bounce"
 _RETURNED_RESULT_PREFIX: Final = "this is the result of"
@@ -217,6 +221,11 @@ OUTCOME_HEADER: Final = TextHeader(
 
 DEAD_REASON_HEADER: Final = TextHeader("reason", _MOVES - {REQUEUE}, "Why the message was dead-lettered")
 DEAD_QUEUE_HEADER: Final = TextHeader("queue", _MOVES - {REQUEUE}, "The queue from which a script dead-lettered it")
+DEAD_SINCE_HEADER: Final = IntHeader(
+    "dead-since", _MOVES - {REQUEUE}, "When it was dead-lettered, in Unix milliseconds, if its expiry depends on that")
+EXPIRY_HEADER: Final = TextHeader(
+    "dead-expired", _WAITS | {DEAD_LETTER, SCRIPT_ERROR, SCRIPT_WAIT},
+    "On an expired dead letter: `bounced`, or `not bounced` if it was cancelled or another copy was sent")
 
 OWNER_HEADER: Final = TextHeader(
     "idempotency-owner", _WAITS | {DEAD_LETTER}, "The ID under which mail without a `message-id` has claimed its key")
@@ -266,3 +275,8 @@ def describe_returned_result(detail: str) -> str:
 def is_returned_result(headers: Mapping[str, Any]) -> bool:
     """Return whether a dead letter is a result that came back to the outbox, and would be dead-lettered again."""
     return DEAD_REASON_HEADER.read(headers).startswith(_RETURNED_RESULT_PREFIX)
+
+
+def has_outcome(headers: Mapping[str, Any]) -> bool:
+    """Return whether a dead letter was attempted, and is kept only because no queue accepted its result or DSN."""
+    return DEAD_REASON_HEADER.read(headers).partition(", but queue ")[0] in ("delivered", "deferred", "failed")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import resource
@@ -24,6 +25,7 @@ from mtaq.runtime.logs import open_log
 from mtaq.runtime.supervisor import Supervisor
 from mtaq.runtime.tasks import BackgroundTasks
 from mtaq.storage import catalogue
+from mtaq.storage.first_start import read_first_start
 from mtaq.storage.stores import open_stores
 from mtaq.telemetry import metrics
 from mtaq.telemetry.event_types import (
@@ -53,6 +55,8 @@ async def supervise(
         OSError: A log or ``metrics-port`` cannot be opened.
     """
     events = open_log(settings, clock=utc_now)
+    with contextlib.suppress(OSError):  # the check of the dead letters tries again, and reports it
+        read_first_start(Path(settings.process.data_directory))  # records it before a worker accepts mail
     run_directory = Path(settings.process.run_directory)
     registries = {role: WorkerNumbers(run_directory, role) for role in roles}
     stores = open_stores(settings, events)

@@ -211,6 +211,9 @@ ALERTS = StoredFile(
     "alerts.json", "The problems that have been reported, and unsent alerts",
     "A day after a problem ends, and at most 100 notifications", parent=DATA, format="JSON",
     personal_data="Addresses in the server replies that alerts quote")
+FIRST_START = StoredFile(
+    "first-start", "The Unix time before which dead letters never bounce; locked while they are checked", _FIXED,
+    parent=DATA, format=_TEXT, loss="The existing dead letters never bounce")
 DATA_INSTANCE_ID = StoredFile("instance-id", "This directory's ID in a cluster", _FIXED, parent=DATA, format=_TEXT)
 
 _NEVER_PRUNED = "No limit: one row per name, until the index is rebuilt"

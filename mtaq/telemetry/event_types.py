@@ -313,8 +313,8 @@ DELIVERY_FAILED = Event(
 MESSAGE_RETURNED = Event(
     "message.returned",
     INFO,
-    "A bounce or other DSN was generated for the sender.",
-    "message_id copy_id attempt reverse_path forward_path notice queue",
+    "A bounce or other DSN was generated for the sender. The `reason` is `dead` if a dead letter has expired.",
+    "message_id copy_id attempt reverse_path forward_path notice queue reason",
     share="mail",
 )
 DELIVERY_DUPLICATE = Event(
@@ -522,6 +522,9 @@ OUTBOX_DEAD = Event(
     "An invalid outbox message, an unpublishable result or an undeliverable bounce was dead-lettered.",
     "message_id copy_id reverse_path forward_path queue size_bytes reason",
     share="mail",
+)
+DEAD_NOT_CHECKED = Event(
+    "dead.not_checked", WARNING, "The dead letters could not be checked for expiry; this is retried.", "queue reason"
 )
 BROKER_LOST = Event("broker.lost", ERROR, "The broker is unavailable or not accepting messages.", "broker reason")
 BROKER_RESTORED = Event("broker.restored", INFO, "The broker has recovered.", "broker duration_ms")

@@ -37,9 +37,10 @@ from mtaq.broker.embedded.operations import (
     Subscription,
 )
 from mtaq.broker.embedded.properties import encode_properties
+from mtaq.broker.embedded.revise import revise
 from mtaq.broker.embedded.scan import PAGE_SIZE, scan, trim
 from mtaq.broker.embedded.store import FetchedMessages, QueueStore
-from mtaq.broker.port import NO_HEADERS, ScanSelector
+from mtaq.broker.port import NO_HEADERS, Reviser, ScanSelector
 from mtaq.limits.counters import uptime_s
 from mtaq.model.errors import TooLarge, UnconfirmedPublish
 from mtaq.model.queue_message import (
@@ -193,6 +194,10 @@ class EmbeddedBroker:
                 break
             deleted_count += count
         return deleted_count
+
+    async def revise(self, queue: str, revise_batch: Reviser) -> int | None:
+        """See ``Broker.revise``."""
+        return await revise(self._committer, queue, revise_batch)
 
     async def read_all(self, visit: Callable[[bytes], None]) -> None:
         """Call *visit* with the body of every message in every queue, including delayed and unacknowledged ones.

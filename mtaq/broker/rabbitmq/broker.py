@@ -26,6 +26,7 @@ from mtaq.broker.rabbitmq.log_filter import install_log_filter
 from mtaq.broker.rabbitmq.management import ManagementApi
 from mtaq.broker.rabbitmq.publish import Publisher
 from mtaq.broker.rabbitmq.registry import QueueRegistry
+from mtaq.broker.rabbitmq.revise import QueueReviser
 from mtaq.broker.rabbitmq.scan import QueueScanner, ScanRequest
 from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.broker.rabbitmq.trim import QueueTrim
@@ -65,6 +66,7 @@ class RabbitMQBroker:
         self.publish = self._publisher.publish
         self._guard = DeliveryLimitGuard(self._publish_link, self._topology, options.addresses, options)
         self._scanner = QueueScanner(self._consume_link, self._topology, self._publisher.publish, self._guard)
+        self.revise = QueueReviser(self._publish_link, self._consume_link, self._topology, self._guard, options).revise
         self._ladder_unit_s = ladder_unit_s
         self._urgent_queues = UrgentQueues(Topology(self._consume_link, options, unit_s=ladder_unit_s))
         self._api = ManagementApi.locate(options.addresses, options.management_url, verify=options.verify)

@@ -49,7 +49,7 @@ def check_dead_letters(observation: Observation) -> Iterator[Problem]:
         dead_count = depth.ready - held_count
         yield Problem(
             rule="dead", severity=WARNING, title=f"{count_messages(dead_count)} in the dead-letter queue",
-            text="Senders are not notified.",
+            text="Dead letters are not retried. Senders who get bounces are notified after max-delivertime.",
             fix=f"See why with `mtaq queue peek {queue}`, fix the cause, and run `mtaq requeue`.", messages=dead_count,
         )  # fmt: skip
     if held_count:
