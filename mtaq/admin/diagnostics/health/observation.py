@@ -129,7 +129,7 @@ async def observe(
         observation.set_aside = SetAside() if previous is None else previous.set_aside
         if (dead := observation.queues.depths.get(settings.queues.rabbitmq_dead)) is not None:
             observation.set_aside = await read_set_aside(
-                settings, broker, dead.ready, observation.set_aside, is_listing_cached=queues is not None
+                settings, broker, dead.ready, observation.set_aside, is_console=queues is not None
             )
 
     async def observe_rules() -> None:

@@ -45,21 +45,21 @@ class SetAside:
 
 
 async def read_set_aside(
-    settings: Settings, broker: Broker | None, dead_depth: int, previous: SetAside, *, is_listing_cached: bool
+    settings: Settings, broker: Broker | None, dead_depth: int, previous: SetAside, *, is_console: bool
 ) -> SetAside:
     """Refresh *previous* if it is due. Whatever cannot be read keeps its earlier value.
 
-    *is_listing_cached* says that the caller lists the queues regularly through *broker* anyway.
+    The console asks too often to count held mail after each change, but lists the queues through *broker* anyway.
     """
     now = time.time()
-    if 0 <= now - previous.read_at < READ_INTERVAL_S:
+    if 0 <= now - previous.read_at < READ_INTERVAL_S and (is_console or dead_depth == previous.dead_depth):
         return previous
     found = replace(previous, read_at=now)
     with contextlib.suppress(MtaqError, OSError):  # reading the depths reports an outage
         async with asyncio.timeout(TIMEOUT_S + 1), asyncio.timeout(TIMEOUT_S), contextlib.AsyncExitStack() as stack:
             if broker is None:
                 broker = await stack.enter_async_context(connection(settings, polls=True))
-            if is_listing_cached or not 0 <= now - found.listed_at < LIST_INTERVAL_S:
+            if is_console or not 0 <= now - found.listed_at < LIST_INTERVAL_S:
                 with contextlib.suppress(BrokerError):  # a restricted user may not list queues
                     scripts = await list_retry_queues(settings, broker, allow_cached=True)
                     found = replace(found, scripts=scripts, listed_at=now)
