@@ -56,9 +56,10 @@ class JsonLines:
 class Program:
     """An mtaq subprocess whose output goes to a log file."""
 
-    def __init__(self, directory: Path, name: str, *arguments: str) -> None:
+    def __init__(self, directory: Path, name: str, *arguments: str, cwd: Path = ROOT) -> None:
         self.name = name
         self.arguments = arguments
+        self.cwd = cwd
         self.log = directory / f"{name}.log"
         self._lines = JsonLines()
         self.python = [sys.executable]
@@ -70,7 +71,7 @@ class Program:
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 [*self.python, "-m", "mtaq", *self.arguments], stdout=log, stderr=log, stdin=subprocess.DEVNULL,
-                cwd=ROOT, env=environment | self.environment, start_new_session=True,
+                cwd=self.cwd, env=environment | self.environment, start_new_session=True,
             )  # fmt: skip
 
     def stop(self) -> int:

@@ -1,4 +1,4 @@
-"""Runs the examples in docs/guide/consumers.md unmodified."""
+"""Runs the examples in docs/guide/consumers.md unmodified. test_cookbook.py runs those of the cookbook."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ import orjson
 import pytest
 
 from mtaq.broker.embedded import EmbeddedBroker
+from mtaq.client.testing import run_handler
 from mtaq.model.queue_message import INBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage, QueueSpec
+from tests.support.guide import GUIDES, blocks
 from tests.support.waiting import MAX_WAIT_S
 
 PROJECT = Path(__file__).parents[3]
 GUIDE = (PROJECT / "docs/guide/consumers.md").read_text("utf-8")
 BLOCKS = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
-EXAMPLES = [block for block in BLOCKS if "def test_" not in block]
+EXAMPLES = [block for block in BLOCKS if "connect(" in block]
 INBOX = {"envelope": "a@example.org", "recipient": "b@example.net", "message-id": "srv.1", "mime": "Subject: x\r\n\r\n"}
 RESULT = {
     "recipient": "b@example.net",
@@ -64,11 +66,27 @@ async def test_consumer_guide_example_script_runs_and_exits_cleanly(example: str
 def test_all_example_scripts_are_extracted_from_consumer_guide() -> None:
     """Otherwise pytest would silently skip the test that runs them."""
     assert EXAMPLES
+    assert all(block in EXAMPLES or "def handle(" in block or "def test_" in block for block in BLOCKS)
     assert len(BLOCKS) == GUIDE.count("```py")
 
 
 def test_consumer_guide_pytest_example_passes() -> None:
-    [example] = [block for block in BLOCKS if block not in EXAMPLES]
+    [example] = [block for block in BLOCKS if "def test_" in block]
     namespace: dict[str, Any] = {}
     exec(example, namespace)
     namespace["test_invoices_are_held"]()
+
+
+@pytest.mark.parametrize(
+    ("page", "outcome"), [("consumers.md", "reject"), ("decisions.md", "reject"), ("editing-mail.md", "deliver")]
+)
+def test_opening_example_stops_executables_and_delivers_other_mail(page: str, outcome: str) -> None:
+    namespace: dict[str, Any] = {}
+    exec(blocks((GUIDES / page).read_text("utf-8"), "python")[0], namespace)
+    executable, other = run_handler(
+        namespace["handle"],
+        b"To: ann@example.org\nContent-Disposition: attachment; filename=a.exe\n\nMZ",
+        b"To: ann@example.org\n\nHello",
+    )
+    assert (executable.outcome, other.outcome) == (outcome, "deliver")
+    assert executable.outcome == "reject" or not executable.message.attachments
