@@ -38,6 +38,15 @@ _LOCAL_PATHS = {
 }
 """Maps system paths in the configuration template to subdirectories of a local installation."""
 
+_SCRIPT_NAME = "consumer.py"
+#: Up to 0.3, ``init`` wrote this script, which has its own loop. It may hold the operator's filter, so it stays in use.
+_LOOP_SCRIPT_NAME = "inbox_to_outbox.py"
+_LOOP_SCRIPT_SERVICE = f"""\
+# Must match rabbitmq-address and storage-address in /etc/mtaq/mtaq.conf.
+Environment=MTAQ_RABBITMQ_ADDRESS=embedded:///var/lib/mtaq/queue
+Environment=MTAQ_STORAGE_ADDRESS=dir:///var/lib/mtaq/store
+ExecStart=/opt/mtaq/bin/python /etc/mtaq/{_LOOP_SCRIPT_NAME}"""
+
 _NEXT_STEPS = """
 Set smtp-range in {configuration} to the clients that may relay. Then run:
     {mtaq} config check
@@ -94,14 +103,15 @@ def _init_system(root: Path, script: bool) -> int:
     _create_directory(etc_directory / "mtaq", 0o755)
     # The file will contain passwords, so only root and the service user may read it.
     _write_if_missing(etc_directory / "mtaq" / "mtaq.conf", _render_configuration(script=script), 0o640, owner)
-    _write_if_missing(etc_directory / "systemd" / "system" / "mtaq.service", _render_unit("mtaq.service", program_path))
+    unit = _render_unit(_read_shared_file("mtaq.service"), program_path)
+    _write_if_missing(etc_directory / "systemd" / "system" / "mtaq.service", unit)
     _write_if_missing(etc_directory / "logrotate.d" / "mtaq", _read_shared_file("mtaq.logrotate"))
     if script:
-        _write_if_missing(etc_directory / "mtaq" / "inbox_to_outbox.py", _read_example_script())
-        _write_if_missing(
-            etc_directory / "systemd" / "system" / "mtaq-script.service",
-            _render_unit("mtaq-script.service", program_path),
-        )
+        unit = _read_shared_file("mtaq-script.service")
+        if _write_script(etc_directory / "mtaq").name == _LOOP_SCRIPT_NAME:
+            unit = re.sub("ExecStart=.*", _LOOP_SCRIPT_SERVICE, unit)
+        unit = _render_unit(unit, program_path)
+        _write_if_missing(etc_directory / "systemd" / "system" / "mtaq-script.service", unit)
     prefix = program_path.parent.parent
     for name in LINKED_FILES:
         if (prefix / name).exists() and prefix not in (Path("/usr"), Path("/usr/local")):
@@ -127,16 +137,17 @@ def _init_local(directory: Path, *, script: bool) -> int:
     _create_directory(directory, 0o700)
     config_path, program_path = directory / "mtaq.conf", _find_executable_path()
     _write_if_missing(config_path, text, 0o600)
-    if script:
-        _write_if_missing(directory / "inbox_to_outbox.py", _read_example_script())
     mtaq_command = f"{program_path} --config {config_path}"
     start_command = f"{mtaq_command} run"
     if script:
-        python_path = program_path.with_name("python")
-        start_command += (
-            f"\n    MTAQ_CONFIG={config_path} {python_path} {directory / 'inbox_to_outbox.py'} "
-            f"--address embedded://{directory / 'queue'}"
-        )
+        script_path = _write_script(directory)
+        if script_path.name == _LOOP_SCRIPT_NAME:
+            start_command += (
+                f"\n    MTAQ_CONFIG={config_path} {program_path.with_name('python')} {script_path} "
+                f"--address embedded://{directory / 'queue'}"
+            )
+        else:
+            start_command += f"\n    {mtaq_command} script {script_path} --reload"
     print(_NEXT_STEPS.format(configuration=config_path, mtaq=mtaq_command, start=start_command))
     return exits.OK
 
@@ -165,7 +176,7 @@ def _find_executable_path() -> Path:
     Directory symlinks are not resolved, so that the path is not tied to one installed version.
     """
     invoked_path = Path(sys.argv[0]).absolute()
-    # Follow a link such as /usr/local/bin/mtaq: the units also need the environment's python.
+    # Follow a link such as /usr/local/bin/mtaq: the environment's other files are found from this path.
     while invoked_path.is_symlink() and invoked_path.exists():
         invoked_path = Path(os.path.normpath(invoked_path.parent / invoked_path.readlink()))
     return (
@@ -182,12 +193,16 @@ def _render_configuration(*, script: bool) -> str:
     return text
 
 
-def _render_unit(name: str, program_path: Path) -> str:
-    return _read_shared_file(name).replace("/opt/mtaq/bin", str(program_path.parent))
+def _render_unit(template: str, program_path: Path) -> str:
+    return template.replace("/opt/mtaq/bin", str(program_path.parent))
 
 
-def _read_example_script() -> str:
-    return files("mtaq").joinpath("examples", "inbox_to_outbox.py").read_text(encoding="utf-8")
+def _write_script(directory: Path) -> Path:
+    """Create the consumer script in *directory* unless it has one, and return its path."""
+    has_loop_script = (directory / _LOOP_SCRIPT_NAME).exists() and not (directory / _SCRIPT_NAME).exists()
+    path = directory / (_LOOP_SCRIPT_NAME if has_loop_script else _SCRIPT_NAME)
+    _write_if_missing(path, _read_shared_file("consumer.py.example"))
+    return path
 
 
 def _read_shared_file(name: str) -> str:

@@ -60,7 +60,7 @@ class Variant:
     """How a relay benchmark differs from the plain one.
 
     Attributes:
-        script: mtaq passes all mail through the README's script, and has a results queue and a message store.
+        script: mtaq passes all mail through a consumer script, and has a results queue and a message store.
         embedded: mtaq uses the embedded queue.
         production: Both relays use STARTTLS on both sides, and sign with DKIM.
         large: The messages are so large that smtp-sink, which reads byte by byte, would be the bottleneck.

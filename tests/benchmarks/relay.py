@@ -133,10 +133,24 @@ class MtaqRelay(Mtaq):
         return self._sink.collect()
 
 
+#: It has its own loop, so that it also runs on a baseline that lacks ``mtaq script``.
+_SCRIPT = """
+from mtaq.client.sync import address_from_environment, connect
+
+with connect(address_from_environment()) as queues:
+    queues.stop_on_signals()
+    for message in queues.consume("inbox"):
+        with message:
+            if message.recipient.endswith("@example.com"):
+                message["headers"] = {"prepend": {"X-Checked": "yes"}}
+            message.forward("outbox")
+"""
+
+
 class MtaqScript(MtaqRelay):
     """A relay as ``docker/mtaq.conf`` sets it up: a consumer script, a results queue and a message store.
 
-    The script is the README's. Nothing consumes the results.
+    Nothing consumes the results.
     """
 
     def __init__(
@@ -158,11 +172,10 @@ class MtaqScript(MtaqRelay):
     def start(self) -> None:
         """Start the relay, then the script."""
         super().start()
-        [source] = re.findall(r"^```python\n(.*?)^```$", (ROOT / "README.md").read_text("utf-8"), re.M | re.S)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
         environment |= {**self._relay.environment, "MTAQ_RABBITMQ_ADDRESS": self._address}
         self._script = subprocess.Popen(
-            [sys.executable, "-c", source], cwd=ROOT, env=environment, start_new_session=True
+            [sys.executable, "-c", _SCRIPT], cwd=ROOT, env=environment, start_new_session=True
         )
 
     def stop(self) -> None:

@@ -16,7 +16,7 @@ import pytest
 
 from mtaq.runtime import exits
 from tests.support.cli import run_cli
-from tests.support.instance import wait_until
+from tests.support.instance import Program, Sink, wait_until
 from tests.support.ports import free_port
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -72,12 +72,39 @@ def test_rerunning_init_keeps_edited_files_and_restores_missing_ones(system: Pat
     files = [  # skip symlinks: writing through them would overwrite the installed program
         path for path in system.rglob("*") if path.is_file() and not path.is_symlink() and path.name != "passwd"
     ]
-    assert {"mtaq.conf", "inbox_to_outbox.py", *UNITS} <= {path.name for path in files}
+    assert {"mtaq.conf", "consumer.py", *UNITS} <= {path.name for path in files}
     for path in files:
         path.write_text("mine")
     (system / "etc" / "systemd" / "system" / "mtaq.service").unlink()
     assert mtaq("init", "--script", "--root", str(system)).returncode == exits.OK
     assert {path.name for path in files if path.read_text() != "mine"} == {"mtaq.service"}
+
+
+def test_init_keeps_using_the_script_of_an_earlier_version(system: Path) -> None:
+    (system / "etc/mtaq/consumer.py").rename(system / "etc/mtaq/inbox_to_outbox.py")
+    unit = system / "etc/systemd/system/mtaq-script.service"
+    assert parse_unit(unit)["Service"]["ExecStart"].endswith("/mtaq script /etc/mtaq/consumer.py")
+    unit.unlink()
+    assert mtaq("init", "--script", "--root", str(system)).returncode == exits.OK
+    assert parse_unit(unit)["Service"]["ExecStart"].endswith("/python /etc/mtaq/inbox_to_outbox.py")
+    assert "MTAQ_RABBITMQ_ADDRESS=embedded:///var/lib/mtaq/queue" in unit.read_text()
+    assert not (system / "etc/mtaq/consumer.py").exists()
+
+
+def test_commands_that_init_prints_relay_mail_through_the_new_script(
+    tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    port, sink = free_port(), Sink(tmp_path)
+    output = mtaq("init", "--script", str(tmp_path / "relay")).stdout
+    run_arguments, script_arguments = (line.split()[1:] for line in output.splitlines()[-2:])
+    ports = (f"--smtp-port={port}", "--smtp-sink-address=127.0.0.1", f"--smtp-sink-port={sink.port}")
+    relay, script = Program(tmp_path, "run", *run_arguments, *ports), Program(tmp_path, "script", *script_arguments)
+    for program in (sink, relay, script):
+        request.addfinalizer(program.cleanup)
+        program.start()
+    message_id = wait_until(lambda: try_submit(port), "the relay to take a message")
+    wait_until(sink.contents, "the delivery")
+    assert message_id in script.log.read_text()
 
 
 def test_init_writes_nothing_and_suggests_useradd_if_mtaq_user_is_missing(tmp_path: Path) -> None:
@@ -203,13 +230,11 @@ def test_install_guide_commands_produce_relay_that_delivers_mail(tmp_path: Path)
         assert expected in result.stdout
 
 
-def test_init_prints_virtualenv_python_path_when_run_through_symlink(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_init_prints_virtualenv_path_when_run_through_symlink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After the first ``init``, mtaq is started through /usr/local/bin, which has no python."""
     program = tmp_path / "venv" / "bin" / "mtaq"
     program.parent.mkdir(parents=True)
     program.touch(0o755)
     (tmp_path / "mtaq").symlink_to("venv/bin/mtaq")
     monkeypatch.setattr(sys, "argv", [str(tmp_path / "mtaq")])
-    assert f"{program.with_name('python')} " in run_cli("init", "--script", str(tmp_path / "relay")).stdout
+    assert f"{program} --config " in run_cli("init", "--script", str(tmp_path / "relay")).stdout

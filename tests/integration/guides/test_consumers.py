@@ -23,7 +23,7 @@ from tests.support.waiting import MAX_WAIT_S
 PROJECT = Path(__file__).parents[3]
 GUIDE = (PROJECT / "docs/guide/consumers.md").read_text("utf-8")
 BLOCKS = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
-EXAMPLES = [block for block in BLOCKS if "connect(" in block]
+EXAMPLES = [block for block in BLOCKS if "with connect(" in block]
 INBOX = {"envelope": "a@example.org", "recipient": "b@example.net", "message-id": "srv.1", "mime": "Subject: x\r\n\r\n"}
 RESULT = {
     "recipient": "b@example.net",
