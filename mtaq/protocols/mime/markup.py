@@ -58,6 +58,11 @@ class Budget:
     tokens: int = MAX_TOKENS
 
 
+def _shorten_url(url: str) -> str:
+    """Return *url* without the parts that people leave out when they write one."""
+    return url.removeprefix("https://").removeprefix("http://").removeprefix("www.").removesuffix("/")
+
+
 def text_of_html(markup: str, budget: Budget | None = None) -> str:
     """Return the visible text of *markup*. Links are followed by their URL, and quoted lines start with ``>``.
 
@@ -230,7 +235,8 @@ class _Converter:
             self._writer.write('"', element)
 
     def _end_link(self) -> None:
-        if self._link_url and "".join(self._link_label).strip() not in self._link_url:
+        label = "".join(self._link_label).strip()
+        if self._link_url and label and _shorten_url(label) != _shorten_url(self._link_url):
             self._writer.pieces.append(f" <{self._link_url}>")  # ahead of any line break that ends the label
         self._link_url, self._link_label = "", []
 
