@@ -88,7 +88,10 @@ def build_headline(trace: MessageTrace, last_event: Record | None) -> str:
     if last_event is None and trace.steps[0].event == "message.injected":
         return "Queued, with no delivery attempt yet."
     if last_event is None:
-        return "Received, with no delivery attempt yet: the message is queued or being processed by your script."
+        return (
+            "Received, with no delivery attempt yet: the message is queued or being processed by your script. "
+            "If the script keeps failing, mtaq trace --queues shows its exception."
+        )
     if last_event.get("event") == "delivery.parked":
         label = "Scheduled for" if last_event.get("reason") == "scheduled" else "Held until"
         return f"{label} {format_timestamp(last_event.get('next_attempt_at'))}."

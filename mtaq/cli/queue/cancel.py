@@ -141,7 +141,7 @@ def _print_report(report: CancelReport, *, as_json: bool, dry_run: bool) -> int:
             f"message{'' if cancelled_count == 1 else 's'}"
         )
         if deleted_count:
-            print(f"{'would delete' if dry_run else 'deleted'} {deleted_count} dead letters")
+            print(f"{'would delete' if dry_run else 'deleted'} {deleted_count} dead letters or held messages")
         if consumed_count:
             print(f"a script has consumed {consumed_count} more; they are cancelled unless an attempt has begun")
         if unconfirmed_count := report.count("unconfirmed"):

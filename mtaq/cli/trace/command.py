@@ -187,7 +187,7 @@ def _format_location(row: dict[str, Any]) -> str:
     return (
         str(row["queue"])
         + ("" if reason == "other" else f": {reason}")
-        + (f" until {row['until']}" if row["until"] else "")
+        + (f"{', waiting' if row['reason'] else ''} until {row['until']}" if row["until"] else "")
     )
 
 
