@@ -66,7 +66,6 @@ KEPT_TO = {
     "checkdmarc": {"admin.diagnostics"},
     "tnefparse": {"protocols.mime"},
     "compressed_rtf": {"protocols.mime"},
-    "quotequail": {"protocols.mime"},
     "apprise": {"admin.alerts"},
     "fastapi": {"console"},
     "starlette": {"console"},

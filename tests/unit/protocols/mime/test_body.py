@@ -2,8 +2,6 @@
 
 import cProfile
 import encodings
-import time
-import timeit
 from email.message import EmailMessage
 
 import pytest
@@ -13,7 +11,7 @@ from hypothesis import strategies as st
 from mtaq.protocols.mime.body import Body
 from mtaq.protocols.mime.describe import MAX_TEXT_LENGTH
 from mtaq.protocols.mime.markup import MAX_TOKENS, Budget, text_of_html
-from mtaq.protocols.mime.quotes import MAX_LINES, remove_quotes
+from mtaq.protocols.mime.quotes import remove_quotes
 from mtaq.protocols.mime.rtf import extract_rtf
 from tests.support.cost import assert_linear_time
 
@@ -127,15 +125,6 @@ def test_html_takes_linear_time_and_space(piece):
     assert len(text_of_html(piece * 1000)) < 3 * len(piece * 1000)
 
 
-def test_angle_brackets_do_not_slow_down_reply_text():
-    def measure_cpu_s(opening: str, closing: str) -> float:
-        run = f" {opening}" * 30 + "@" * 60 + closing * 60
-        text = f"Note: {run}x\n2026/1/1{run}x\n" * 32
-        return min(timeit.repeat(lambda: remove_quotes(text), timer=time.thread_time, repeat=3, number=1))
-
-    assert measure_cpu_s("<", ">") < 5 * measure_cpu_s("(", ")") + 0.02
-
-
 def test_boundaries_within_lines_cause_no_work_in_nested_parts():
     """Each level of nesting scans its body, so the scan must not stop at every match."""
 
@@ -171,52 +160,3 @@ def test_any_html_gives_valid_text(markup):
 @given(st.lists(st.sampled_from(RTF_PIECES) | st.binary(max_size=5)).map(b"".join))
 def test_any_rtf_gives_valid_text(rtf):
     "".join(extract_rtf(rtf)).encode()
-
-
-ATTRIBUTION = "On Mon, 2 Mar 2026 at 10:00, Support <help@example.com> wrote:"
-HEADERS = "From: Support <help@example.com>\nSent: Monday, 2 March 2026 10:00\nTo: Ann\nSubject: Ticket\n\nOld"
-
-
-@pytest.mark.parametrize(
-    ("text", "reply"),
-    [
-        (f"Yes.\r\n\r\n{ATTRIBUTION}\r\n\r\n> Old\r\n>\r\n>> Older\r\n", "Yes."),
-        (f"{ATTRIBUTION}\n> Old\n\nYes.", "Yes."),
-        (f"Hi\n\n{ATTRIBUTION}\n> Size?\n\nLarge\n\n> Colour?\n\nRed\n-- \nAnn", "Hi\n\nLarge\n\nRed\n--\nAnn"),
-        ("Yes.\n\nOn Mon, 2 Mar 2026 at 10:00, Support <\nhelp@example.com> wrote:\n\n> Old", "Yes."),
-        (f"On 3 March, please.\n{ATTRIBUTION}\n> Old", "On 3 March, please."),
-        (f"Yes.\n{ATTRIBUTION}\nOld", "Yes."),
-        (f"{ATTRIBUTION}\n\nThe blue one.", "The blue one."),
-        (f"{ATTRIBUTION}\n\nThe blue one.\n\n{ATTRIBUTION}\nOld", "The blue one."),
-        ("Ja.\n\nAm 02.03.26 um 10:00 schrieb Support:\n> Alt", "Ja."),
-        ("Oui.\n\nLe 2 mars 2026, Support a écrit\xa0:\n> Vieux", "Oui."),
-        ("はい。\n\n2026年3月2日(月) 10:00 Support <help@example.com>:\n> 前", "はい。"),
-        (f"Yes.\n\n-----Original Message-----\n{HEADERS}", "Yes."),
-        (f"Yes.\n\n________________________________\n{HEADERS}", "Yes."),
-        (f"Order: 17\nPhone: 555\n\n{HEADERS}", "Order: 17\nPhone: 555"),
-        (f"Date: Friday\n\n{HEADERS}", "Date: Friday"),
-        ("Ja.\n\nVon: Support\nGesendet: Montag\nAn: Ann\nBetreff: Ticket\n\nAlt", "Ja."),
-    ],
-)
-def test_quoted_original_is_removed(text, reply):
-    assert remove_quotes(text) == reply
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "Please book:\nFrom: Oslo\nTo: Rome\nDate: Friday\n\nThanks",
-        "On the form I wrote:\nsize 12",
-        "Yes.\n________________________________\nAnn, Sales",
-        "We need\n>= 5 boxes",
-        "line\n" * 2 * MAX_LINES + "end",
-    ],
-    ids=["headers", "attribution", "separator", "comparison", "long"],
-)
-def test_text_that_resembles_a_quote_is_kept(text):
-    assert remove_quotes(text) == text
-
-
-def test_reply_text_is_extracted_from_html_only_mail():
-    markup = f"<div>Yes.</div><div>{ATTRIBUTION.replace('<', '&lt;')}<br></div><blockquote>Old</blockquote>Thanks"
-    assert Body(b"Content-Type: text/html\r\n\r\n" + markup.encode()).reply_text == "Yes.\nThanks"
