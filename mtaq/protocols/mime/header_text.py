@@ -12,7 +12,7 @@ _ADDRESS_HEADERS = ("from", "sender", "reply-to", "to", "cc", "bcc")
 
 _CONTROL_CHARACTERS = re.compile("[\x00-\x08\x0a-\x1f\x7f\x85\u2028\u2029\ud800-\udfff]+")
 _ENCODED_WORD = r"=\?[^?\s]++\?[BbQq]\?[^?]*+\?="
-_QUOTED_STRING_OR_WORDS = re.compile(rf'"((?:[^"\\]|\\.)*+)"?|{_ENCODED_WORD}(?:\s*+{_ENCODED_WORD})*+')
+_QUOTED_STRING_OR_WORDS = re.compile(rf'"((?:[^"\\]|\\.)*+)"?|{_ENCODED_WORD}(?>(?:\s*+{_ENCODED_WORD})*)')
 _find_special = re.compile(r'[()<>\[\]:;@\\,"]').search
 
 
