@@ -28,7 +28,8 @@ DEVELOPMENT = [*RUNTIME, *EXTRAS["dev"]]
 #: dkimpy needs PyNaCl for Ed25519 and FastAPI needs python-multipart for forms, but neither package requires them.
 INDIRECT = {"pynacl", "python-multipart"}
 #: ``steps`` is imported by the script beside it, in tests/unit/model/recorded.
-OWN_PACKAGES = {"mtaq", "tests", "steps", *(path.stem for path in (ROOT / "scripts" / "dev").iterdir())}
+#: ``shop`` is written by a test of ``mtaq script``.
+OWN_PACKAGES = {"mtaq", "tests", "steps", "shop", *(path.stem for path in (ROOT / "scripts" / "dev").iterdir())}
 #: ruff allows only one module per statement, and matching lines is much faster than parsing every file.
 IMPORT = re.compile(r"^ *(?:from (\w[\w.]*) import .+|import ([\w.]+)(?: as \w+)?(?:  #.*)?)$", re.MULTILINE)
 
