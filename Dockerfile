@@ -17,10 +17,13 @@ RUN HATCH_BUILD_HOOKS_ENABLE=$COMPILE /build/bin/pip wheel \
  && /build/bin/pip --python /opt/mtaq/bin/python install \
     --no-cache-dir --disable-pip-version-check --no-deps --no-index dist/*.whl
 # Your own packages. The constraints keep them from changing the versions that mtaq was tested with.
+# local/compose.yml passes them as an argument, because local/ has secrets and stays out of the build context.
 COPY docker/requirements.txt docker/
-RUN /build/bin/pip --python /opt/mtaq/bin/python freeze --exclude mtaq >constraints.txt \
+ARG REQUIREMENTS=
+RUN printf '%s\n' "$REQUIREMENTS" >own-requirements.txt \
+ && /build/bin/pip --python /opt/mtaq/bin/python freeze --exclude mtaq >constraints.txt \
  && /build/bin/pip --python /opt/mtaq/bin/python install \
-    --no-cache-dir --disable-pip-version-check -c constraints.txt -r docker/requirements.txt
+    --no-cache-dir --disable-pip-version-check -c constraints.txt -r docker/requirements.txt -r own-requirements.txt
 
 FROM python:3.12-slim
 LABEL org.opencontainers.image.title="mtaq" \

@@ -1,7 +1,10 @@
 # One relay: RabbitMQ, the SMTP server, your consumer script, delivery and the web console. See docs/guide/docker.md.
 #
-# Settings go in docker/mtaq.conf and the script is docker/consumer.py. All ports are published on this host only.
-# Add docker/compose.trial.yml to keep mail from reaching the Internet.
+#   docker compose run --rm init --trial    # without --trial, mail goes to its real recipients
+#   docker compose up --detach
+#
+# init creates local/ for your settings, script, passwords and additions to this file. Until then, the containers use
+# the files in docker/. All ports are published on this host only.
 name: mtaq
 
 # Docker's default keeps logs forever, on the disk that also holds the queues.
@@ -31,12 +34,12 @@ x-mtaq: &mtaq
     - MTAQ_METRICS_PORT=0.0.0.0:9100
     # No source IP mapping on a bridge network, where each container has its own address. See docker/compose.host.yml.
     - MTAQ_SMTP_MAPPABLE_IPS=
-    # These override docker/mtaq.conf only if they are set.
+    # These override mtaq.conf only if they are set.
     - MTAQ_SMTP_HOSTNAME${SMTP_HOSTNAME:+=}${SMTP_HOSTNAME:-}
     - MTAQ_SMTP_RANGE${SMTP_RANGE:+=}${SMTP_RANGE:-}
   volumes:
     # A directory, because a mounted file goes stale when an editor replaces it.
-    - ./docker:/etc/mtaq:ro,z
+    - ${CONFIG_DIRECTORY:-./docker}:/etc/mtaq:ro,z
     - deliver:/var/lib/mtaq
     - run:/run/mtaq
   depends_on:
@@ -80,7 +83,7 @@ services:
     ]
     restart: "no"
     secrets: [rabbitmq-address, rabbitmq-user.conf]
-    volumes: ["./docker:/etc/mtaq:ro,z", "deliver:/var/lib/mtaq", "receive:/mnt/receive:ro"]
+    volumes: ["${CONFIG_DIRECTORY:-./docker}:/etc/mtaq:ro,z", "deliver:/var/lib/mtaq", "receive:/mnt/receive:ro"]
     depends_on: {}
     healthcheck:
       disable: true
@@ -110,6 +113,21 @@ services:
     ports: ["127.0.0.1:8485:8485"]
     healthcheck:
       test: ["CMD", "python", "-Sc", "import socket; socket.socket(socket.AF_UNIX).connect('/run/mtaq/console.sock')"]
+
+  # Creates local/ and .env. The profile keeps "up" from starting it.
+  init:
+    profiles: [init]
+    image: python:3.12-slim
+    entrypoint: ["python", "docker/init/init.py"]
+    working_dir: /project
+    network_mode: none
+    logging: *logging
+    environment:
+      - COMPOSE_FILE=${COMPOSE_FILE:-}
+      - COMPOSE_PATH_SEPARATOR=${COMPOSE_PATH_SEPARATOR:-}
+      - SECRETS_DIRECTORY=${SECRETS_DIRECTORY:-}
+    # RabbitMQ's volume shows whether it already has a password.
+    volumes: [".:/project:z", "rabbitmq:/mnt/rabbitmq:ro"]
 
 volumes:
   rabbitmq:

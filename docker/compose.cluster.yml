@@ -1,6 +1,7 @@
 # A cluster: three RabbitMQ nodes, PostgreSQL, HAProxy, and two containers of each mtaq role. See docs/guide/scaling.md.
 #
-#   docker compose -f docker-compose.yml -f docker/compose.cluster.yml up
+#   docker compose run --rm init --cluster
+#   docker compose up --detach
 #
 # Every mtaq container is a separate instance, as if it had a host to itself. They share only RabbitMQ, PostgreSQL and
 # the volume with the message store and the console's users. mtaq reload reaches one container, so apply changes with:
@@ -42,6 +43,8 @@ x-instance: &instance
   environment:
     MTAQ_DATABASE_ADDRESS_FILE: /run/secrets/database-address
     MTAQ_DATA_DIRECTORY: /var/lib/mtaq-instance
+    # Each worker holds up to five of PostgreSQL's 100 connections; see docs/guide/scaling.md.
+    MTAQ_SMTP_THREADS: "${SMTP_THREADS:-2}"
     # Only HAProxy may pass on a client's address.
     MTAQ_SMTP_PROXY: &proxy-ip 172.29.25.2
     MTAQ_WWW_PROXIES: *proxy-ip
@@ -64,9 +67,13 @@ services:
     command: [
       "--mtaq-files", "/etc/mtaq/mtaq.conf", "/run/secrets/rabbitmq-address", "/run/secrets/database-address",
       "--server-files", "/run/secrets/rabbitmq-user.conf", "/run/secrets/postgresql-user.sql",
-      "/etc/mtaq/cluster/rabbitmq.conf",
+      "/rabbitmq-cluster.conf",
     ]
     secrets: [database-address, postgresql-user.sql]
+    configs: [rabbitmq-cluster.conf]
+
+  init:
+    volumes: ["postgresql:/mnt/postgresql:ro"]
 
   # Gives the RabbitMQ nodes the same random Erlang cookie, then exits.
   erlang-cookie:

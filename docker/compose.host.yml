@@ -1,14 +1,14 @@
 # Host networking, so that mtaq sees the host's IP addresses and can send from each of them.
 #
-#   docker compose -f docker-compose.yml -f docker/compose.host.yml up
+# Add this file to COMPOSE_FILE in .env, before local/compose.yml.
 #
-# SMTP_PUBLISH no longer applies: set smtp-ip and smtp-range in docker/mtaq.conf first.
+# SMTP_PUBLISH no longer applies: set smtp-ip and smtp-range in mtaq.conf first.
 x-host: &host
   network_mode: host
   extra_hosts: ["rabbitmq:127.0.0.1"]
 
 x-environment: &environment
-  # Unset the variable that turns mapping off, so that docker/mtaq.conf decides.
+  # Unset the variable that turns mapping off, so that mtaq.conf decides.
   MTAQ_SMTP_MAPPABLE_IPS: null
   MTAQ_METRICS_PORT: 127.0.0.1:9125
   MTAQ_WWW_IP: 127.0.0.1

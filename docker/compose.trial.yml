@@ -1,6 +1,6 @@
 # Trial mode: all mail goes to a test server instead of its recipients, and can be read in the web console.
 #
-#   echo COMPOSE_FILE=docker-compose.yml:docker/compose.trial.yml >> .env
+#   docker compose run --rm init --trial
 x-trial: &trial
   environment:
     MTAQ_SMTP_SINK_ADDRESS: sink

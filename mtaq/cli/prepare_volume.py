@@ -39,15 +39,17 @@ def _is_readable_by_servers(path: Path) -> bool:
     return bool(status.st_mode & (stat.S_IRGRP if status.st_gid == SERVER_ID else stat.S_IROTH))
 
 
-def create_console_user(data_directory: Path) -> None:
-    """Create the console user ``admin`` with a random password, unless the users file exists."""
+def create_console_user(data_directory: Path, *, replace_password: bool = False) -> None:
+    """Give the console user ``admin`` a random password, if there is no users file yet or *replace_password* is set."""
     users_file, password_file = data_directory / catalogue.CONSOLE_USERS, data_directory / catalogue.CONSOLE_PASSWORD
-    if users_file.exists():
+    if users_file.exists() and not replace_password:
         return
+    lines = users_file.read_text(encoding="utf-8").splitlines() if users_file.exists() else []
+    other_users = "".join(f"{line}\n" for line in lines if not line.startswith("admin:"))
     password = secrets.token_urlsafe(18)
     _write_file(password_file, f"{password}\n")
-    _write_file(users_file, f"admin:{hash_password(password)}\n")
-    print(f"created the console user admin; the password is in {password_file}")
+    _write_file(users_file, f"admin:{hash_password(password)}\n{other_users}")
+    print(f"the console user admin has a new password, which is in {password_file}")
 
 
 def import_old_volume(data_directory: Path, old_volume: Path) -> None:
@@ -81,17 +83,18 @@ def main() -> None:
     parser.add_argument("old_volume", type=Path)
     parser.add_argument("--mtaq-files", type=Path, nargs="+", default=[], help="files that mtaq reads")
     parser.add_argument("--server-files", type=Path, nargs="+", default=[], help="files that the other servers read")
+    parser.add_argument("--new-console-password", action="store_true", help="replace the password of admin")
     args = parser.parse_args()
     if unreadable_files := find_unreadable_files(args.mtaq_files, args.server_files):
         sys.exit(
             f"mtaq: the containers run as other users and cannot read {', '.join(map(str, unreadable_files))}; on the "
-            "host, run chmod a+r on these files and chmod a+x on docker and docker/cluster; to keep secrets private, "
-            "run chmod 700 on their directory instead"
+            "host, run chmod a+r on these files and chmod a+x on the directory of mtaq.conf; to keep secrets "
+            "private, use mode 700 for local, or for the directory of the secrets"
         )
     os.umask(0o077)
     try:
         import_old_volume(args.data_directory, args.old_volume)
-        create_console_user(args.data_directory)
+        create_console_user(args.data_directory, replace_password=args.new_console_password)
     except (OSError, MtaqError) as error:
         sys.exit(f"mtaq: cannot prepare {args.data_directory}: {error}")
 

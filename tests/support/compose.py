@@ -36,7 +36,7 @@ def _merge(base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
             merged[key] = value
         elif value is None:
             del merged[key]
-        elif isinstance(value, dict):
+        elif isinstance(value, dict) and isinstance(base[key], dict):
             merged[key] = _merge(base[key], value)
         else:
             merged[key] = _merge_values(key, base[key], value)

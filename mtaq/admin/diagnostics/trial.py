@@ -24,4 +24,4 @@ async def check_trial_settings(settings: Settings) -> AsyncIterator[Finding]:
     for name, address in addresses.items():
         if f":{PUBLISHED_PASSWORD}@" in address:
             text = f"{name}-address still has the example password, which is public"
-            yield Finding(WARNING, text, "change it as described in docs/guide/docker.md")
+            yield Finding(WARNING, text, "change it as described in docs/guide/docker.md#changing-passwords")

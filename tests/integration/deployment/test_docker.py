@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from mtaq.cli.main import build_full_parser
-from mtaq.cli.prepare_volume import SERVER_ID
+from mtaq.cli.prepare_volume import SERVER_ID, create_console_user
 from mtaq.cli.sink.certificates import SinkAuthority
 from mtaq.config import Settings, changed_keys
 from mtaq.config import load as load_settings
@@ -95,7 +95,7 @@ def test_inbound_ip_is_reused_as_source_ip_only_with_host_networking() -> None:
     assert settings_of(HOST, "console").console.listen_ip == "127.0.0.1"
 
 
-@pytest.mark.parametrize("name", [name for name in TRIAL["services"] if name != "rabbitmq"])
+@pytest.mark.parametrize("name", [name for name in TRIAL["services"] if name not in ("rabbitmq", "init")])
 def test_compose_service_has_valid_references_no_privileges_and_stop_grace_period(name: str) -> None:
     service = TRIAL["services"][name]
     if "command" in service and "entrypoint" not in service:
@@ -190,6 +190,20 @@ def test_setup_container_rejects_secret_that_servers_cannot_read(tmp_path, mode,
     assert (result.returncode == 0, str(secret) in result.stderr) == (is_readable, not is_readable)
 
 
+def test_new_console_password_replaces_only_that_of_admin(tmp_path):
+    users, password = tmp_path / "console-users", tmp_path / "console-password"
+    create_console_user(tmp_path)
+    old_admin, old_password = users.read_text(), password.read_text()
+    users.write_text(f"ada:unchanged\n{old_admin}")
+    (tmp_path / "old").mkdir()
+    command = [sys.executable, "-m", "mtaq.cli.prepare_volume", tmp_path, tmp_path / "old", "--new-console-password"]
+    subprocess.run(command, cwd=ROOT, check=True, timeout=MAX_WAIT_S)
+    admin, ada = users.read_text().splitlines(keepends=True)
+    assert (admin.startswith("admin:"), ada) == (True, "ada:unchanged\n")
+    assert admin != old_admin
+    assert password.read_text() != old_password
+
+
 def test_compose_postgresql_superuser_password_is_random(tmp_path):
     service = CLUSTER["services"]["postgresql"]
     (tmp_path / "docker-entrypoint.sh").write_text('#!/bin/sh\necho "$1 $POSTGRES_PASSWORD"\n')
@@ -207,14 +221,17 @@ def test_trial_mode_differs_from_production_only_in_sink_settings():
 
 
 def test_example_compose_file_requires_auth_on_public_ports(tmp_path):
-    certificate = tmp_path / "certificate.pem"
+    """The ports are published by the example, and configured by the guide's settings."""
+    certificate = tmp_path / "fullchain.pem"
     certificate.write_bytes(SinkAuthority().issue("good", "relay.example.org"))
-    (tmp_path / "key.pem").symlink_to(certificate)
+    (tmp_path / "privkey.pem").symlink_to(certificate)
     (tmp_path / "users").write_text(f"ada:{hash_password('secret')}\n")
+    additions = re.findall(r"(?ms)^```\n(smtp-.*?)^```", (ROOT / "docs/guide/docker.md").read_text())
+    text = (ROOT / "docker/mtaq.conf").read_text().replace("smtp-port: 2525\n", "") + "".join(additions)
+    (tmp_path / "mtaq.conf").write_text(text.replace("/etc/mtaq", str(tmp_path)))
+    settings = load_settings(path=str(tmp_path / "mtaq.conf"), environ={}, overrides=())
     service = EXAMPLE["services"]["receive"]
-    environment = {key: value.replace("/etc/mtaq", str(tmp_path)) for key, value in service["environment"].items()}
-    del environment["MTAQ_RABBITMQ_ADDRESS_FILE"]
-    settings = load_settings(path=str(ROOT / "docker/mtaq.conf"), environ=environment, overrides=())
+    assert service["environment"] == EXAMPLE["services"]["console"]["environment"]
     public_ports = [int(port.split(":")[-1]) for port in service["ports"] if not port.startswith("127.0.0.1:")]
     assert [settings.receive(port).smtp_auth_required for port in public_ports] == [True, True]
     assert set(public_ports) < {*settings.listen.smtp_port, *settings.listen.smtp_secure_port}
@@ -224,17 +241,32 @@ def test_example_compose_file_requires_auth_on_public_ports(tmp_path):
 @pytest.mark.peers("git")
 def test_gitignore_covers_private_docker_files_but_not_shipped_ones(tmp_path):
     private = [
-        ".env", "docker/key.pem", "docker/users", "docker/tls/relay.key", "docker/secrets/smarthost",
-        "docker/private/rabbitmq-address", "docker/private/secret.yaml", "docker/kubernetes/secrets.env",
+        ".env", "local/compose.yml", "docker/key.pem", "docker/users", "docker/tls/relay.key",
+        "docker/secrets/smarthost", "docker/private/rabbitmq-address", "docker/private/secret.yaml",
+        "docker/kubernetes/secrets.env",
     ]  # fmt: skip
     supplied = [
         "docker/consumer.py", "docker/mtaq.conf", "docker/requirements.txt", "docker/node/package.json",
+        "docker/init/init.py", "docker/init/compose.yml",
         "docker/kubernetes/mtaq.conf", *(secret["file"] for secret in (CLUSTER["secrets"] | BASE["secrets"]).values()),
     ]  # fmt: skip
     shutil.copy(ROOT / ".gitignore", tmp_path)
     subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
     ignored = subprocess.check_output(["git", "check-ignore", *private, *supplied], cwd=tmp_path, text=True)
     assert ignored.split() == private
+
+
+@pytest.mark.peers("git")
+@pytest.mark.parametrize(
+    "name", ["docker/healthcheck", "docker/secrets/rabbitmq-address", "scripts/inbox_to_outbox.py"]
+)
+def test_container_files_keep_their_line_endings_in_a_windows_checkout(tmp_path, name):
+    (tmp_path / name).parent.mkdir(parents=True)
+    for path in (name, ".gitattributes"):
+        shutil.copy(ROOT / path, tmp_path / path)
+    for command in ("init --quiet", "add .", "-c core.autocrlf=true checkout-index --all --prefix=windows/"):
+        subprocess.run(["git", *command.split()], cwd=tmp_path, check=True)
+    assert b"\r" not in (tmp_path / "windows" / name).read_bytes()
 
 
 # The image.
