@@ -1,18 +1,32 @@
 """Shared by the webhook scripts: a POST request signed according to standardwebhooks.com."""
 
 import base64
+import contextlib
 import hashlib
 import hmac
 import http.client
+import re
+import ssl
+import sys
 import time
 from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError
+from urllib.error import HTTPError, URLError
+from urllib.parse import unquote, urlsplit
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
 from mtaq.client import ConfigError, Message
 from mtaq.model.secret_file import decode_secret
+from mtaq.net.http import basic_auth_header
 from mtaq.protocols.mime.extract import extracted
+
+
+class WebhookError(Exception):
+    """The endpoint failed, because of this request or because of an outage."""
+
+
+class WebhookUnreachable(WebhookError):
+    """The request never reached the endpoint, so its content is not the cause."""
 
 
 class _NoRedirects(HTTPRedirectHandler):
@@ -20,6 +34,16 @@ class _NoRedirects(HTTPRedirectHandler):
 
     def redirect_request(self, *_: object) -> None:
         """Treat the redirect as an error."""
+
+
+def check_url(url: str) -> None:
+    """Raise ``ConfigError`` unless *url* can be posted to. The error does not quote it, since it may hold a secret."""
+    with contextlib.suppress(ValueError):
+        parts = urlsplit(url)
+        is_encoded = re.fullmatch("[!-~]*", parts.path + parts.query) and " " not in (parts.hostname or "")
+        if parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and is_encoded:
+            return
+    raise ConfigError("expected a URL like https://user:password@host/path, with special characters percent-encoded")
 
 
 def read_key(file: str | Path) -> bytes:
@@ -75,16 +99,39 @@ def as_parsed(message: Message) -> dict[str, Any]:
     }
 
 
-def post(url: str, key: bytes, body: bytes) -> int:
-    """Return the HTTP status, or 0 if there is no response within 30 seconds."""
+def send(url: str, key: bytes, body: bytes) -> int:
+    """Post *body* and return the HTTP status. Credentials in *url* are sent with Basic authentication.
+
+    Raises:
+        WebhookUnreachable: No connection could be made.
+        WebhookError: There was no valid response within 30 seconds.
+    """
     identity, now = hashlib.sha256(body).hexdigest(), int(time.time())
     signature = base64.b64encode(hmac.digest(key, f"{identity}.{now}.".encode() + body, "sha256")).decode()
     headers = {"webhook-id": identity, "webhook-timestamp": str(now), "webhook-signature": f"v1,{signature}"}
+    parts = urlsplit(url)
+    if parts.username is not None:
+        headers["Authorization"] = basic_auth_header(unquote(parts.username), unquote(parts.password or ""))
+        url = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
     request = Request(url, body, {"Content-Type": "application/json", **headers})  # noqa: S310 - the operator's own
     try:
         with build_opener(_NoRedirects).open(request, timeout=30) as response:
             return int(response.status)
     except HTTPError as error:
+        error.close()
         return error.code
-    except (OSError, http.client.HTTPException):
+    except (OSError, http.client.HTTPException) as error:
+        reason = error.reason if isinstance(error, URLError) else error
+        is_dns_error = isinstance(reason, OSError) and (reason.errno or 0) < 0  # the codes of getaddrinfo
+        if is_dns_error or isinstance(reason, ConnectionRefusedError | ssl.SSLCertVerificationError):
+            raise WebhookUnreachable(f"cannot connect to the webhook: {reason}") from None
+        raise WebhookError(f"no response from the webhook: {reason}") from None
+
+
+def post(url: str, key: bytes, body: bytes) -> int:
+    """Like ``send``, but if there is no response, log the reason and return 0."""
+    try:
+        return send(url, key, body)
+    except WebhookError as error:
+        print(error, file=sys.stderr)
         return 0

@@ -15,6 +15,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import orjson
 
@@ -71,6 +72,7 @@ class ScriptOptions:
 
     Attributes:
         is_inbox: Whether *queue* holds mail to deliver, so that returning delivers it and expiry bounces it.
+        min_prefetch: The number of messages that the consumer wants to hold at once.
     """
 
     queue: str
@@ -79,6 +81,21 @@ class ScriptOptions:
     dead: str
     workers: int
     max_delivertime_s: float
+    min_prefetch: int = 0
+
+
+class RetryPlan(NamedTuple):
+    """What to do after a failure.
+
+    Attributes:
+        delay_s: One of the retry queues' delays, or ``None`` to give up.
+        failure_count: The new value of the ``tries`` header.
+        failing_since_ms: The new value of the ``failing-since`` header.
+    """
+
+    delay_s: int | None
+    failure_count: int
+    failing_since_ms: int | None
 
 
 class ScriptConsumption(Consumption):
@@ -95,8 +112,9 @@ class ScriptConsumption(Consumption):
         forward: Callable[[Publication], Awaitable[None]],
         store: MessageStore | None,
     ) -> None:
+        max_prefetch = max(DEFAULT_PREFETCH + options.workers - 1, options.min_prefetch)
         super().__init__(
-            put, broker, queue, prefetch=None, max_prefetch=DEFAULT_PREFETCH + options.workers - 1, tries=0,
+            put, broker, queue, prefetch=None, max_prefetch=max_prefetch, tries=0,
             dead=options.dead, wait_s=60.0, retry_delays_s=(), forward=self._forward, store=store,
             message_factory=functools.partial(ScriptMessage, is_delivered=options.is_inbox), outbox=options.outbox,
         )  # fmt: skip
@@ -220,17 +238,21 @@ class ScriptConsumption(Consumption):
         except Exception as publish_error:  # top-level handler of this message, which was requeued
             _log.error("%r: cannot publish its retry: %s", message, publish_error)
 
-    async def _publish_replacement(self, message: Message, error: BaseException) -> None:
-        now, old_headers, description = time.time(), message.consumed.headers, describe_exception(error)
-        failure_count, failing_since_ms = message.tries, FAILING_SINCE_HEADER.read(old_headers)
+    def plan_retry(self, message: Message, error: BaseException, now: float) -> RetryPlan:
+        """Decide whether and when to retry a message that has failed at the Unix time *now*."""
+        failing_since_ms = FAILING_SINCE_HEADER.read(message.consumed.headers)
         if isinstance(error, StoreUnavailable | BrokerError) and not isinstance(error, TooLarge):
-            delay_s: int | None = OUTAGE_DELAY_S  # not the message's fault, so it neither counts nor expires
-        else:
-            failure_count, failing_since_ms = failure_count + 1, failing_since_ms or int(now * 1000)
-            expires_at = failing_since_ms / 1000 + self._options.max_delivertime_s
-            if self._options.is_inbox:
-                expires_at = find_expiry(message, expires_at)
-            delay_s = choose_retry_delay_s(failure_count, expires_at - now)
+            # This is not the message's fault, so it neither counts nor expires.
+            return RetryPlan(OUTAGE_DELAY_S, message.tries, failing_since_ms)
+        failure_count, failing_since_ms = message.tries + 1, failing_since_ms or int(now * 1000)
+        expires_at = failing_since_ms / 1000 + self._options.max_delivertime_s
+        if self._options.is_inbox:
+            expires_at = find_expiry(message, expires_at)
+        return RetryPlan(choose_retry_delay_s(failure_count, expires_at - now), failure_count, failing_since_ms)
+
+    async def _publish_replacement(self, message: Message, error: BaseException) -> None:
+        old_headers, description = message.consumed.headers, describe_exception(error)
+        delay_s, failure_count, failing_since_ms = self.plan_retry(message, error, time.time())
         self._log_failure(message, error, description, delay_s)
         try:
             if delay_s is not None:

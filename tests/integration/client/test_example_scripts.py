@@ -20,7 +20,10 @@ from typing import Any
 import orjson
 import pytest
 
-from tests.support.queues import Inbox
+from mtaq.client import ConfigError
+from mtaq.examples.webhook import check_url, post, read_key
+from tests.support.instance import free_port
+from tests.support.queues import Inbox, queue_message
 from tests.support.script_queues import PROJECT, ScriptQueues, mail, script_queues
 from tests.support.waiting import MAX_WAIT_S, until
 
@@ -97,12 +100,14 @@ class WebService:
         self.accepted: list[str] = []
         self.bodies: list[Any] = []
         self.rejected = 0
+        self.authorization: str | None = None
         self.status: Callable[[list[dict[str, Any]]], int] = lambda _messages: 200
         service = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
                 body = self.rfile.read(int(self.headers["Content-Length"]))
+                service.authorization = self.headers["Authorization"]
                 signed = f"{self.headers['webhook-id']}.{self.headers['webhook-timestamp']}.".encode() + body
                 digest = base64.b64encode(hmac.new(secret, signed, hashlib.sha256).digest()).decode()
                 service.bodies.append(messages := json.loads(body))
@@ -199,18 +204,85 @@ async def test_parsed_webhook_posts_one_flat_object_per_message(relay, service, 
     assert await relay.is_empty("inbox")
 
 
-@pytest.mark.parametrize("status", [0, 302, 401, 500])
-async def test_webhook_failure_or_redirect_keeps_message_without_counting_a_failed_attempt(
-    relay: ScriptQueues, service: WebService, tmp_path: Path, status: int
-) -> None:
-    service.status = lambda _messages: status
-    await relay.put("inbox", [mail(1)])
+@pytest.mark.parametrize("relay", ["embedded"], indirect=True)
+async def test_webhook_outage_dead_letters_nothing_and_all_mail_is_posted_afterwards(relay, service, tmp_path):
+    statuses = {f"srv.{number}": status for number, status in enumerate([0, 302, 401, 404, 500, 503])}
+    service.status = lambda messages: statuses.pop(messages[0]["message-id"], 200)
+    await relay.put("inbox", map(mail, range(6)), tries=4)
     async with relay.script(
         "inbox_to_webhook", service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}"
     ):
-        await until(lambda: service.rejected)
+        await until(lambda: len(service.accepted) == 6)
+    assert (sorted(service.accepted), service.rejected) == ([f"srv.{number}" for number in range(6)], 6)
+    assert await relay.is_empty("dead")
+
+
+async def test_more_failing_messages_than_the_prefetch_wait_outside_the_queue_of_the_webhook_script(
+    relay, service, tmp_path
+):
+    service.status = lambda messages: 404 if any("gone" in message for message in messages) else 200
+    await relay.put("inbox", [mail(number) if number % 20 == 0 else mail(number, gone=1) for number in range(121)])
+    async with relay.script(
+        "inbox_to_webhook", service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}"
+    ):
+        await until(lambda: len(service.accepted) == 7 and service.rejected >= 114)
+        await until(lambda: sum(body == [mail(1, gone=1)] for body in service.bodies) >= 2)
+    assert sorted(service.accepted) == sorted(f"srv.{number}" for number in range(0, 121, 20))
+    assert await relay.is_empty("inbox")
+
+
+@pytest.mark.parametrize("relay", ["embedded"], indirect=True)
+async def test_message_that_hangs_the_webhook_blocks_no_other(relay, service, tmp_path):
+    released = threading.Event()
+    service.status = lambda messages: 200 if messages != [mail(1)] or released.wait(MAX_WAIT_S) else 500
+    await relay.put("inbox", [mail(1), mail(2)])
+    async with relay.script(
+        "inbox_to_webhook", service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}"
+    ):
+        await until(lambda: service.accepted)
+        released.set()
+    assert (service.accepted, len(service.bodies)) == (["srv.2", "srv.1"], 2)
+    assert await relay.is_empty("inbox")
+
+
+@pytest.mark.parametrize("relay", ["embedded"], indirect=True)
+async def test_long_failing_message_is_dead_lettered_only_if_the_webhook_accepts_others(relay, service, tmp_path):
+    service.status = lambda messages: 200 if messages == [mail(2)] else 404
+    for number in (1, 2, 3):
+        message = queue_message(orjson.dumps(mail(number)), headers={"failure": "404", "failing-since": 1000})
+        await relay.broker.publish(relay.names["inbox"], message, timeout_s=MAX_WAIT_S)
+    async with relay.script(
+        "inbox_to_webhook", service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}"
+    ):
+        [dead] = await relay.take("dead", 1)
+    assert (orjson.loads(dead.body), dead.headers["queue"]) == (mail(3), relay.names["inbox"])
+    assert "404" in dead.headers["reason"]
+
+
+@pytest.mark.parametrize("relay", ["embedded"], indirect=True)
+async def test_unreachable_webhook_leaves_mail_in_its_queue_and_logs_the_reason_without_the_password(
+    relay, service, tmp_path
+):
+    (tmp_path / "url").write_text(f"http://ann:s3cret@127.0.0.1:{free_port()}/\n")
+    await relay.put("inbox", [mail(1)])
+    arguments = (f"--url-file={tmp_path}/url", f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}")
+    async with relay.script("inbox_to_webhook", *arguments, stdout=subprocess.PIPE) as process:
+        line = await asyncio.wait_for(process.stdout.readline(), MAX_WAIT_S)
+    assert (b"refused" in line, b"s3cret" in line) == (True, False)
     [message] = await relay.take("inbox", 1)
     assert (orjson.loads(message.body), message.headers) == (mail(1), {})
+
+
+def test_credentials_in_webhook_url_are_sent_with_basic_authentication(service, tmp_path):
+    assert post(service.url.replace("//", "//m%40il:p%C3%A4%2F:ss@"), read_key(tmp_path / "key"), b"[]") == 200
+    assert service.authorization == "Basic " + base64.b64encode("m@il:pä/:ss".encode()).decode()
+
+
+@pytest.mark.parametrize("url", ["shop.example/s3cret", "http://a:s3cret/@h/", "file:///s3cret", "http://h/s3cret ä"])
+def test_invalid_webhook_url_is_rejected_without_being_quoted(url):
+    with pytest.raises(ConfigError) as caught:
+        check_url(url)
+    assert "s3cret" not in str(caught.value)
 
 
 async def test_webhook_script_waits_for_pending_response_before_stopping(
@@ -251,8 +323,8 @@ async def test_message_rejected_by_webhook_is_dead_lettered_without_blocking_oth
     ):
         [dead] = await relay.take("dead", 1)
         await until(lambda: len(service.accepted) == 48)
-    [waiting] = await relay.take("inbox", 1)
-    assert (orjson.loads(waiting.body), waiting.headers["tries"] < 5) == (mail(4), True)
+        rejected.clear()
+        await until(lambda: "srv.4" in service.accepted)
     assert orjson.loads(dead.body) == mail(3)
 
 
