@@ -11,7 +11,7 @@ import sys
 import uuid
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import orjson
 
@@ -24,6 +24,7 @@ from tests.support.waiting import MAX_WAIT_S, until
 
 PROJECT = Path(__file__).parents[2]
 QUEUES = ("inbox", "outbox", "results", "failure", "reports", "dead")
+EXAMPLE_CONSUMERS = {"node": PROJECT / "mtaq/examples/consumer.js", "php": PROJECT / "mtaq/examples/consumer.php"}
 
 
 class ScriptQueues:
@@ -102,11 +103,14 @@ async def script_queues(address: str) -> AsyncIterator[ScriptQueues]:
         await broker.close()
 
 
-def start_example_consumer(program: str, address: str, **environment: str) -> subprocess.Popen[bytes]:
-    """Start the example consumer for ``node`` or ``php``."""
-    path = PROJECT / "mtaq/examples" / {"node": "consumer.js", "php": "consumer.php"}[program]
-    environment |= {"MTAQ_RABBITMQ_ADDRESS": address, "NODE_PATH": str(PROJECT / ".venv/peers/node_modules")}
-    return subprocess.Popen([program, path], env=os.environ | environment, stdout=subprocess.DEVNULL)
+def start_example_consumer(
+    program: str, address: str, *, path: Path | None = None, stderr: IO[bytes] | None = None, **environment: str
+) -> subprocess.Popen[bytes]:
+    """Start the example consumer for ``node`` or ``php``, or an edited copy at *path*."""
+    node_path = os.pathsep.join([str(PROJECT / ".venv/peers/node_modules"), os.environ.get("NODE_PATH", "")])
+    environment |= {"MTAQ_RABBITMQ_ADDRESS": address, "NODE_PATH": node_path}
+    command = [program, str(path or EXAMPLE_CONSUMERS[program])]
+    return subprocess.Popen(command, env=os.environ | environment, stdout=subprocess.DEVNULL, stderr=stderr)
 
 
 def mail(number: int, **changes: Any) -> dict[str, Any]:
