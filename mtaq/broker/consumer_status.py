@@ -10,6 +10,8 @@ from typing import NamedTuple
 import orjson
 
 _QUERY_PREFIX = b"?"
+#: Starts the ID of a query that also asks for ``stored_names``, which are costly to find.
+STORED_QUERY_PREFIX = "stored-"
 
 
 class ConsumerStatus(NamedTuple):
@@ -21,6 +23,7 @@ class ConsumerStatus(NamedTuple):
         ids: The message IDs of its unacknowledged messages, oldest first.
         oldest_age_s: How long it has held the first of them.
         is_complete: False if its event loop is blocked, so that more messages may be waiting in its socket.
+        stored_names: The message store objects that they may refer to; ``None`` if not asked, or from mtaq 0.3.
     """
 
     query: str
@@ -28,6 +31,7 @@ class ConsumerStatus(NamedTuple):
     ids: list[str]
     oldest_age_s: float
     is_complete: bool
+    stored_names: list[str] | None = None
 
     def encode(self) -> bytes:
         """Return the body of the broadcast."""
@@ -44,6 +48,7 @@ class ConsumerStatus(NamedTuple):
                 ids=list(map(str, fields["ids"])),
                 oldest_age_s=float(fields["oldest_age_s"]),
                 is_complete=bool(fields["is_complete"]),
+                stored_names=None if fields.get("stored_names") is None else list(map(str, fields["stored_names"])),
             )
         except (ValueError, TypeError, KeyError):
             return None

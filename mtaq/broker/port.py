@@ -216,6 +216,12 @@ class Broker(Protocol):
     async def inspect(self, queue: str) -> QueueDepth | None:
         """Like ``depths``, but also find out what the consumers of *queue* hold. This can take a few seconds."""
 
+    async def find_held_content(self, queue: str) -> set[str] | None:
+        """Return the message store objects that the unacknowledged messages of *queue* may refer to.
+
+        ``None`` means that this is unknown. It can take a few seconds.
+        """
+
     def describe_consumer_failure(self, queue: str) -> str:
         """Return why this process gets no messages from *queue* although the broker is up, or an empty string."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import argparse
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TypeVar
 
 from mtaq.broker.connect import connection
@@ -17,7 +17,8 @@ from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import switch_to_service_user
 from mtaq.cli.settings import load_or_exit
 from mtaq.config import Settings
-from mtaq.deliver.store_sweep import SweepResult, sweep
+from mtaq.deliver.store_eviction import SweepResult
+from mtaq.deliver.store_sweep import sweep_and_evict
 from mtaq.model.errors import BrokerError, ConfigError, ContentLost, StoreError
 from mtaq.model.stored_key import new_object_name, parse_key
 from mtaq.model.times import utc_now
@@ -36,7 +37,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         required=True, metavar="COMMAND", title="commands"
     )
     add_command(commands, "check", _check, "write, read and delete a test object, and count the stored objects")
-    add_command(commands, "sweep", _sweep, "delete old content that no queued message refers to (also runs daily)")
+    add_command(commands, "sweep", _sweep, "delete content that is no longer needed, and say why the rest is kept")
     get_parser = add_command(commands, "get", _print_content, "write the content stored under a key to standard output")
     get_parser.add_argument(
         "key", metavar="KEY", help="the message's key property, as shown by `mtaq queue peek QUEUE`"
@@ -64,17 +65,18 @@ def _sweep(args: argparse.Namespace) -> int:
     def operation(settings: Settings, store: MessageStore) -> SweepResult:
         async def sweep_with_broker() -> SweepResult:
             async with connection(settings) as broker:
-                return await sweep(store, broker, settings, now=utc_now())
+                return await sweep_and_evict(store, broker, settings, now=utc_now())
 
         return run_in_loop(sweep_with_broker())
 
     result = _run_with_store(args, operation)
-    summary = f"deleted {result.deleted} objects, {result.size_bytes} bytes"
-    if result.pending:
-        summary += f"; {result.pending} more will be deleted if they stay unreferenced for storage-ttl"
-    _print_result(
-        args, {"deleted": result.deleted, "size-bytes": result.size_bytes, "pending": result.pending}, summary
-    )
+    lines, kept = [f"deleted {result.deleted} objects, {result.size_bytes} bytes"], []
+    for reason, size_bytes in result.kept_bytes.most_common():
+        count, text, code = result.kept[reason], result.explain(reason), reason.name.lower().replace("_", "-")
+        lines.append(f"kept {count} objects, {size_bytes} bytes: {text}")
+        kept.append({"reason": code, "text": text, "contents": count, "size-bytes": size_bytes})
+    data = {"deleted": result.deleted, "size-bytes": result.size_bytes, "pending": result.pending, "kept": kept}
+    _print_result(args, data, "\n".join(lines))
     return exits.OK
 
 
@@ -87,7 +89,7 @@ def _print_content(args: argparse.Namespace) -> int:
     return exits.OK
 
 
-def _print_result(args: argparse.Namespace, data: dict[str, int | str], summary: str) -> None:
+def _print_result(args: argparse.Namespace, data: Mapping[str, object], summary: str) -> None:
     print(json.dumps(data) if args.json else summary)
 
 

@@ -14,10 +14,11 @@ import time
 from dataclasses import replace
 
 from mtaq.broker import Broker, BrokerOptions, open_broker
-from mtaq.broker.consumer_status import ConsumerStatus, decode_query, status_exchange
+from mtaq.broker.consumer_status import STORED_QUERY_PREFIX, ConsumerStatus, decode_query, status_exchange
 from mtaq.client.consumption import Consumption
 from mtaq.model.errors import BrokerError
 from mtaq.runtime.tasks import BackgroundTasks
+from mtaq.storage.content.lifetime import find_referenced_names
 
 _RETRY_DELAY_S = 30.0
 _TIMEOUT_S = 5.0
@@ -104,5 +105,8 @@ class StatusReporter:
             oldest_age_s=time.monotonic() - deliveries[0].received_at if deliveries else 0.0,
             is_complete=is_responsive,
         )
+        if query.startswith(STORED_QUERY_PREFIX):
+            names = {name for delivery in deliveries for name in find_referenced_names(delivery.body)}
+            status = status._replace(stored_names=sorted(names))
         with contextlib.suppress(BrokerError):  # the relay asks again
             await broker.broadcast(status_exchange(queue), status.encode(), timeout_s=_TIMEOUT_S)

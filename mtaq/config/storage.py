@@ -9,7 +9,7 @@ import math
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, NamedTuple
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from mtaq.config.addresses import mask_urls
@@ -169,6 +169,20 @@ def _parse_queue_names(text: str) -> tuple[str, ...]:
     return tuple(queue_name(name) for name in split_list(text, ","))
 
 
+class DiskShare(NamedTuple):
+    """A size that is given as a percentage of a disk."""
+
+    percent: int
+
+
+def _parse_size_or_share(text: str) -> int | DiskShare:
+    if not text.endswith("%"):
+        return parse_byte_count(text)
+    if not re.fullmatch(r"(100|[1-9][0-9]?) ?%", text):
+        raise ValueError(f"{text!r} is not a percentage; expected 1% to 100%")
+    return DiskShare(int(text[:-1]))
+
+
 def mask_storage(text: str) -> str:
     """Mask the secret in a message store URL."""
     return text if text.startswith("/") else mask_urls(text.replace(",", "%2C"))
@@ -199,6 +213,11 @@ class StorageOptions:
         doc="A message received by SMTP, the spool or the API is also kept in the store if its size times its number "
             "of recipients is larger than this. If the store is unavailable, such a message stays in the queues. If "
             "empty, only `storage-threshold` applies.")
+    storage_max_size: int | DiskShare | None = option(
+        optional(_parse_size_or_share), "", unit="bytes or %", example="50%",
+        doc="Maximum size of the store. Near this size or `storage-reserve`, the content of finished mail is deleted "
+            "early, oldest first. At this size, messages over `storage-threshold` get `452`. A percentage refers to "
+            "the disk of a directory store, and sets no limit for other backends. If empty, there is no limit.")
     storage_reserve: int | None = option(
         optional(parse_byte_count_or_zero), "", example="2GB",
         doc="Free space that a directory store leaves on its disk for the queues. Messages over `storage-threshold` "

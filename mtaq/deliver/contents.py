@@ -20,7 +20,9 @@ from mtaq.model.parking import Postponed
 from mtaq.model.records import replace
 from mtaq.model.stored_key import StoredKey, get_origin_store_id, parse_key
 from mtaq.protocols.mime.headers import body_start
+from mtaq.storage.content.lifetime import find_referenced_names, make_done_note, make_open_note, make_result_note
 from mtaq.storage.content.store import MessageStore
+from mtaq.storage.journal.claimed import ClaimedMessage
 from mtaq.telemetry.event_types import STORE_LOST
 from mtaq.telemetry.events import EventLog
 from mtaq.templating.render import list_attachment_keys, render_message_async
@@ -49,7 +51,41 @@ class ContentLoader:
         self._options = options
         self._clock = clock
         self._offload_enabled = store is not None and options.storage_policy in ("out", "all")
+        self._may_write_notes = store is not None and options.storage_policy != "none"
+        self._has_size_limit = options.storage_max_size is not None
         self._shared_bodies: dict[StoredKey, asyncio.Future[StoredBody]] = {}
+
+    def needs_notes(self, message: OutboxMessage) -> bool:
+        """Return whether *message* gets delivery notes; see ``mtaq.storage.content.lifetime``."""
+        return self._may_write_notes and (self._has_size_limit or message.keep_content) and needs_store(message)
+
+    async def note_open(self, claimed: ClaimedMessage) -> None:
+        """Protect the stored content of a message, which no scan can see while a worker has it."""
+        names = _list_stored_names(claimed)
+        if claimed.message.keep_content:
+            await self._update_notes([make_result_note(name) for name in names], [])
+        else:
+            await self._update_notes([make_open_note(name, claimed.identity.id) for name in names], [])
+
+    async def note_finished(self, claimed: ClaimedMessage, key: StoredKey | None) -> None:
+        """Record that a message has its final outcome. *key* is the one that it arrived with."""
+        message_id = claimed.message.message_id or claimed.identity.id
+        done_notes = [make_done_note(key, message_id)] if key is not None and key.copies else []
+        open_notes = [make_open_note(name, claimed.identity.id) for name in _list_stored_names(claimed)]
+        if self._has_size_limit:
+            await self._update_notes(done_notes, open_notes)
+
+    async def _update_notes(self, new_notes: list[str], old_notes: list[str]) -> None:
+        store = self._store
+        assert store is not None
+
+        def update() -> None:
+            for name in new_notes:
+                store.backend.touch(name)
+            store.backend.delete(old_notes)
+
+        with contextlib.suppress(StoreError):  # only delivering can empty a full store, and ``load`` logs an outage
+            await store.run(update)
 
     async def load(self, message: OutboxMessage, fallback_id: str) -> OutboxMessage:
         """Prepare a message for sending when its content or template is in the message store.
@@ -157,6 +193,11 @@ class ContentLoader:
             with contextlib.suppress(StoreError):
                 return str(await self._store.put(content, header_bytes=body_start(content), copies=1))
         return None
+
+
+def _list_stored_names(claimed: ClaimedMessage) -> list[str]:
+    """Return the names of mtaq's objects that a message refers to, as its content or as attachments."""
+    return [name for name in find_referenced_names(claimed.delivery.body) if get_origin_store_id(name)]
 
 
 async def _read_object(store: MessageStore, key: StoredKey, max_bytes: int = MAX_LOADED_BYTES) -> bytes:

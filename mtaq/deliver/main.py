@@ -44,6 +44,7 @@ from mtaq.deliver.senders import is_sender_credible, is_trusted
 from mtaq.deliver.service import DeliveryService
 from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.sources import SourceRotation
+from mtaq.deliver.store_eviction import limit_store_size
 from mtaq.deliver.store_sweep import sweep_store
 from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.deliver.tls.policy import TlsPolicies
@@ -326,6 +327,8 @@ class DeliveryWorker:
         tasks = await stack.enter_async_context(BackgroundTasks(self._events))
         if self._store is not None and settings.storage.storage_policy != "none" and self._is_first_worker:
             tasks.start(sweep_store(self._store, self._broker, settings, self._events))
+            if settings.storage.storage_max_size is not None:
+                tasks.start(limit_store_size(self._store, self._broker, settings, self._events))
         if self._is_first_worker:
             tasks.keep_running(partial(pipeline.dead_letter_bouncer.run, Path(settings.process.data_directory)))
         tasks.keep_running(self._watch_broker)

@@ -133,6 +133,8 @@ class DeliveryService:
         claim: Claim | None = None
         try:
             claimed_message = self._preparer.read(delivery)
+            if self._content_loader.needs_notes(claimed_message.message):
+                await self._content_loader.note_open(claimed_message)
             if claimed_message.may_have_other_key:
                 claimed_message.key = await self._retry(self._journal.choose_key, claimed_message)
             claim, conflict_count = self._journal.create_claim(claimed_message), 0
@@ -166,6 +168,7 @@ class DeliveryService:
             ShuttingDown: No attempt was made.
         """
         claimed_message = claim.claimed
+        needs_notes, key = self._content_loader.needs_notes(claimed_message.message), claimed_message.message.key
         with claim:
             if claim.needs_lookup() and await self._resume_from_journal(claim):
                 return claimed_message.delivery.ack()
@@ -182,6 +185,8 @@ class DeliveryService:
                 await self._publisher.publish_outcome(claimed_message, outcome)
                 if needs_entry:
                     claim.settle()
+            if needs_notes and not isinstance(outcome, (Deferred, Parked)):
+                await self._content_loader.note_finished(claimed_message, key)
             return claimed_message.delivery.ack()
 
     async def _resume_from_journal(self, claim: Claim) -> bool:
@@ -212,6 +217,8 @@ class DeliveryService:
             await self._retry(claim.record, encode_held_entry(claimed), True)  # or a duplicate would be held again
         else:
             self._logger.log_discarded(claimed, decision.reason)
+            if self._content_loader.needs_notes(claimed.message):
+                await self._content_loader.note_finished(claimed, claimed.message.key)
         return True
 
     async def _attempt(self, claim: Claim) -> tuple[AttemptResult | Postponed | NotDue, Outcome]:

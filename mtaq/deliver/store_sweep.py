@@ -6,26 +6,27 @@ See ``mtaq.storage.content.lifetime`` for retention. Concurrent sweeps are safe.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import time
-from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from mtaq.broker.embedded.broker import EmbeddedBroker
 from mtaq.broker.port import Broker
-from mtaq.broker.requeue import REPUBLISH_HEADERS, QueuedMail
-from mtaq.broker.setup import is_embedded, required_queues, select_custom_queues
+from mtaq.broker.setup import is_embedded
 from mtaq.config import Settings
+from mtaq.deliver.store_eviction import StoreEvictor, SweepResult, log_sweep
+from mtaq.deliver.store_references import MAX_PERIODIC_SCAN, ReferenceSearch
 from mtaq.model.errors import BrokerError, StoreError
-from mtaq.model.queue_message import RESULT_TYPE, QueueDepth, ScannedMessage
-from mtaq.model.times import parse_time, utc_now
-from mtaq.storage.content.lifetime import Retention, find_referenced_names, group_entries, make_marker_name
+from mtaq.model.times import utc_now
+from mtaq.storage import catalogue
+from mtaq.storage.content.lifetime import KeepReason, Retention, group_entries, make_marker_name
+from mtaq.storage.content.space import read_state_file
 from mtaq.storage.content.store import MessageStore
-from mtaq.telemetry.event_types import STORE_LOST, STORE_SWEEP_SKIPPED, STORE_SWEPT
+from mtaq.telemetry.event_types import STORE_LOST, STORE_SWEEP_SKIPPED
 from mtaq.telemetry.events import EventLog
 
+#: The time until the first sweep, and until the next one after a failure.
 FIRST_SWEEP_S = 3600.0
 #: A sweep reads every queued message, so it runs rarely.
 SWEEP_INTERVAL_S = 86_400.0
@@ -33,35 +34,47 @@ SWEEP_INTERVAL_S = 86_400.0
 MIN_PERIOD = timedelta(hours=1)
 
 
-@dataclass(slots=True)
-class SweepResult:
-    """Statistics of one sweep.
-
-    Attributes:
-        size_bytes: Total size of the deleted objects.
-        pending: Unreferenced objects that are still in their grace period.
-    """
-
-    deleted: int = 0
-    size_bytes: int = 0
-    pending: int = 0
-
-
-async def sweep(store: MessageStore, broker: Broker, settings: Settings, *, now: datetime) -> SweepResult:
-    """Delete old content that no queued message refers to.
+async def sweep(
+    store: MessageStore, broker: Broker, settings: Settings, *, now: datetime, max_scan: float = math.inf
+) -> SweepResult:
+    """Delete old content that no queued message refers to. A failure is recorded in the store until a sweep succeeds.
 
     Raises:
-        BrokerError: The queues could not be read completely. Nothing was deleted.
+        BrokerError: The queues could not be read completely, or one is longer than *max_scan*. Nothing was deleted.
         StoreError: The store is unavailable.
     """
+    try:
+        result = await _delete_expired(store, broker, settings, now, max_scan)
+    except (BrokerError, StoreError) as error:
+        with suppress(StoreError):
+            await store.run(store.write, catalogue.STORE_SWEEP_ERROR.name, str(error).encode())
+        raise
+    await store.run(store.backend.delete, [catalogue.STORE_SWEEP_ERROR.name])
+    return result
+
+
+async def sweep_and_evict(store: MessageStore, broker: Broker, settings: Settings, *, now: datetime) -> SweepResult:
+    """Like ``sweep``, but also delete content early if the store is near ``storage-max-size``."""
+    swept = await sweep(store, broker, settings, now=now)
+    evictor = StoreEvictor(store, broker, settings)
+    if (shortage := await asyncio.to_thread(evictor.measure)) is None:
+        return swept
+    result = await evictor.evict(shortage)
+    result.deleted += swept.deleted
+    result.size_bytes += swept.size_bytes
+    result.pending = swept.pending
+    return result
+
+
+async def _delete_expired(
+    store: MessageStore, broker: Broker, settings: Settings, now: datetime, max_scan: float
+) -> SweepResult:
     retention = _build_retention(settings)
     cutoff = now - retention.min_age
-    unreferenced_names = await asyncio.to_thread(_list_written_before, store, cutoff)
-    if not unreferenced_names:
-        return SweepResult()
-    await _read_queues(
-        broker, settings, cutoff, lambda body: unreferenced_names.difference_update(find_referenced_names(body))
-    )
+    unreferenced_names, is_in_results = await asyncio.to_thread(_list_written_before, store, cutoff)
+    if unreferenced_names:
+        search = ReferenceSearch(broker, settings, unreferenced_names, max_scan=max_scan)
+        await search.search_queues(cutoff, is_in_results=is_in_results)
     return await asyncio.to_thread(_collect_garbage, store, unreferenced_names, retention, now)
 
 
@@ -71,66 +84,14 @@ def _build_retention(settings: Settings) -> Retention:
     return Retention(min_age + grace_period, None) if is_embedded(settings) else Retention(min_age, grace_period)
 
 
-def _list_written_before(store: MessageStore, cutoff: datetime) -> set[str]:
-    return {entry.name for entry in group_entries(store.backend.list_objects()) if entry.written_at <= cutoff}
-
-
-async def _read_queues(
-    broker: Broker, settings: Settings, cutoff: datetime, on_message_body: Callable[[bytes], None]
-) -> None:
-    """Call *on_message_body* with the body of every queued message that a broker scan can see."""
-    outbox, extra_queues = settings.queues.rabbitmq_outbox, settings.storage.storage_queues
-    queues = list(dict.fromkeys([*(spec.name for spec in required_queues(settings)), *extra_queues]))
-    depths = await broker.depths(queues)
-    for queue in (outbox, *extra_queues):
-        if depths[queue] is None:
-            raise BrokerError(f"queue {queue} does not exist; check rabbitmq-address and storage-queues")
-    if isinstance(broker, EmbeddedBroker):
-        await broker.read_all(on_message_body)
-        return
-
-    async def read_delayed(queue: str) -> None:
-        await broker.scan(
-            queue, lambda message: on_message_body(message.body), delayed=True, republish_headers=REPUBLISH_HEADERS
-        )
-
-    async def read(queue: str, depth: QueueDepth) -> None:
-        if queue != outbox and depth.delayed:
-            await read_delayed(queue)
-        seen_count, oldest_received_at = await _read_queue(broker, queue, on_message_body)
-        if not depth.consumers and seen_count < depth.ready:
-            raise BrokerError(f"queue {queue} is being read by another command")
-        if queue != outbox and depth.consumers and oldest_received_at is not None and oldest_received_at < cutoff:
-            # A hung consumer holds even older messages, which no scan can see.
-            raise BrokerError(f"the consumer of queue {queue} has fallen behind by more than max-delivertime")
-
-    await read_delayed(outbox)
-    for queue in queues:
-        if (depth := depths[queue]) is not None:
-            await read(queue, depth)
-    for queue in select_custom_queues(settings, await broker.list_queues()):
-        if queue not in queues:
-            if (depth := (await broker.depths([queue]))[queue]) is None:  # a deleted queue is not listed
-                raise BrokerError(f"queue {queue}, which a script uses, is unavailable")
-            await read(queue, depth)
-
-
-async def _read_queue(
-    broker: Broker, queue: str, on_message_body: Callable[[bytes], None]
-) -> tuple[int, datetime | None]:
-    """Call *on_message_body* for each ready message in *queue*; return the count and the earliest time of receipt."""
-    oldest_received_at: datetime | None = None
-
-    def handle_message(scanned_message: ScannedMessage) -> None:
-        nonlocal oldest_received_at
-        on_message_body(scanned_message.body)
-        if scanned_message.type != RESULT_TYPE:  # a fresh result can be about old mail
-            with suppress(ValueError):
-                received_at = parse_time(str(QueuedMail(scanned_message).properties.get("received")))
-                oldest_received_at = min(oldest_received_at or received_at, received_at)
-
-    scan_counts = await broker.scan(queue, handle_message, republish_headers=REPUBLISH_HEADERS)
-    return scan_counts.seen, oldest_received_at
+def _list_written_before(store: MessageStore, cutoff: datetime) -> tuple[set[str], bool]:
+    """Return the names of the old objects, and whether a result has referred to any of them."""
+    names, is_in_results = set(), False
+    for entry in group_entries(store.backend.list_objects()):
+        if entry.written_at <= cutoff:
+            names.add(entry.name)
+            is_in_results |= entry.is_in_result
+    return names, is_in_results
 
 
 def _collect_garbage(
@@ -144,13 +105,16 @@ def _collect_garbage(
     for entry in group_entries(store.backend.list_objects()):
         action = retention.decide(entry, referenced=entry.name not in unreferenced_names, now=now)
         if action == "keep":
-            store.backend.delete(entry.markers)
+            store.backend.delete(name for name in entry.markers if name not in entry.notes)
+            is_recent = now - entry.written_at < retention.min_age
+            result.keep(entry, KeepReason.RECENT if is_recent else KeepReason.REFERENCED)
         elif action == "delete":
             store.backend.delete([entry.name, *entry.markers])
             result.deleted += 1
             result.size_bytes += entry.size_bytes
         else:
             result.pending += 1
+            result.keep(entry, KeepReason.GRACE_PERIOD)
             if action == "mark":
                 store.write(make_marker_name(entry.name, now), b"")  # empty, so that it fits on a full disk
     return result
@@ -158,21 +122,19 @@ def _collect_garbage(
 
 async def sweep_store(store: MessageStore, broker: Broker, settings: Settings, events: EventLog) -> None:
     """Periodically delete unreferenced content from the message store, until cancelled."""
-    await asyncio.sleep(random.uniform(0.5, 1.0) * FIRST_SWEEP_S)  # noqa: S311 - spreads out the hosts
+    due_at = 0.0
     while True:
+        await asyncio.sleep(random.uniform(0.5, 1.0) * FIRST_SWEEP_S)  # noqa: S311 - spreads out the hosts
         started_at = time.monotonic()
         try:
-            result = await sweep(store, broker, settings, now=utc_now())
+            last_error = await store.run(read_state_file, store.backend, catalogue.STORE_SWEEP_ERROR)
+            if last_error or started_at >= due_at:
+                result = await sweep(store, broker, settings, now=utc_now(), max_scan=MAX_PERIODIC_SCAN)
+                log_sweep(events, result, started_at)
+                due_at = started_at + SWEEP_INTERVAL_S - FIRST_SWEEP_S
         except BrokerError as error:
             events.write(STORE_SWEEP_SKIPPED, reason=str(error))
         except StoreError as error:
             events.write(STORE_LOST, reason=str(error))
         except Exception as error:  # top-level handler: the next sweep may succeed
             events.bug(error)
-        else:
-            if result.deleted:
-                duration_ms = round((time.monotonic() - started_at) * 1000, 1)
-                events.write(
-                    STORE_SWEPT, messages=result.deleted, size_bytes=result.size_bytes, duration_ms=duration_ms
-                )
-        await asyncio.sleep(random.uniform(0.9, 1.0) * SWEEP_INTERVAL_S)  # noqa: S311 - jitter only

@@ -246,7 +246,7 @@ _shtab_mtaq_store_commands() {
   local _commands=(
     check:'write, read and delete a test object, and count the stored objects'
     get:'write the content stored under a key to standard output'
-    sweep:'delete old content that no queued message refers to (also runs daily)'
+    sweep:'delete content that is no longer needed, and say why the rest is kept'
   )
   _describe 'mtaq store commands' _commands
 }
@@ -532,6 +532,7 @@ _shtab_mtaq_config_check_options=(
   "--storage-policy=[storage-policy]:storage-policy:"
   "--storage-threshold=[storage-threshold]:storage-threshold:"
   "--storage-total-threshold=[storage-total-threshold]:storage-total-threshold:"
+  "--storage-max-size=[storage-max-size]:storage-max-size:"
   "--storage-reserve=[storage-reserve]:storage-reserve:"
   "--storage-ttl=[storage-ttl]:storage-ttl:"
   "--storage-queues=[storage-queues]:storage-queues:"
@@ -744,6 +745,7 @@ _shtab_mtaq_config_show_options=(
   "--storage-policy=[storage-policy]:storage-policy:"
   "--storage-threshold=[storage-threshold]:storage-threshold:"
   "--storage-total-threshold=[storage-total-threshold]:storage-total-threshold:"
+  "--storage-max-size=[storage-max-size]:storage-max-size:"
   "--storage-reserve=[storage-reserve]:storage-reserve:"
   "--storage-ttl=[storage-ttl]:storage-ttl:"
   "--storage-queues=[storage-queues]:storage-queues:"
@@ -951,6 +953,7 @@ _shtab_mtaq_deliver_options=(
   "--storage-policy=[storage-policy]:storage-policy:"
   "--storage-threshold=[storage-threshold]:storage-threshold:"
   "--storage-total-threshold=[storage-total-threshold]:storage-total-threshold:"
+  "--storage-max-size=[storage-max-size]:storage-max-size:"
   "--storage-reserve=[storage-reserve]:storage-reserve:"
   "--storage-ttl=[storage-ttl]:storage-ttl:"
   "--storage-queues=[storage-queues]:storage-queues:"
@@ -1715,6 +1718,7 @@ _shtab_mtaq_receive_options=(
   "--storage-policy=[storage-policy]:storage-policy:"
   "--storage-threshold=[storage-threshold]:storage-threshold:"
   "--storage-total-threshold=[storage-total-threshold]:storage-total-threshold:"
+  "--storage-max-size=[storage-max-size]:storage-max-size:"
   "--storage-reserve=[storage-reserve]:storage-reserve:"
   "--storage-ttl=[storage-ttl]:storage-ttl:"
   "--storage-queues=[storage-queues]:storage-queues:"
@@ -2225,6 +2229,7 @@ _shtab_mtaq_run_options=(
   "--storage-policy=[storage-policy]:storage-policy:"
   "--storage-threshold=[storage-threshold]:storage-threshold:"
   "--storage-total-threshold=[storage-total-threshold]:storage-total-threshold:"
+  "--storage-max-size=[storage-max-size]:storage-max-size:"
   "--storage-reserve=[storage-reserve]:storage-reserve:"
   "--storage-ttl=[storage-ttl]:storage-ttl:"
   "--storage-queues=[storage-queues]:storage-queues:"

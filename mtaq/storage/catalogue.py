@@ -300,10 +300,19 @@ PEER = StoredFile(
     "{id}", "The IDs of one process's database and store", "A minute after it stops", parent=PEERS, format=_TEXT)
 
 STORE_MARKER = StoredFile(".mtaq-store", "The store's ID", _FIXED, parent=Location.MESSAGE_STORE, format=_TEXT)
+STORE_USAGE = StoredFile(
+    ".mtaq-store-usage", "The store's size, for `storage-max-size`", _FIXED, parent=Location.MESSAGE_STORE,
+    format="JSON")
+STORE_REJECTED = StoredFile(
+    ".mtaq-store-rejected", "Asks for early deletion after content did not fit", "Empty",
+    parent=Location.MESSAGE_STORE, format=_TEXT)
+STORE_SWEEP_ERROR = StoredFile(
+    ".mtaq-store-sweep-error", "Why the last sweep failed, if it did", _FIXED, parent=Location.MESSAGE_STORE,
+    format=_TEXT)
 STORED_CONTENT = StoredFile(
-    "{path}", "Content of large messages, and markers for unused content",
-    "At least `max-delivertime` plus `storage-ttl`, even after delivery, and while a queued message refers to it; "
-    "objects that scripts name are never deleted",
+    "{path}", "Content of large messages, with empty delivery notes and markers for unused content",
+    "`max-delivertime` plus `storage-ttl` even after delivery, or less near `storage-max-size`, and always while a "
+    "queued message refers to it; objects that scripts name are never deleted",
     parent=Location.MESSAGE_STORE, format="MIME", loss="The content of large queued messages",
     personal_data="Content of large messages")
 
@@ -379,10 +388,14 @@ QUEUES = (
     StoredQueue("{cluster-exchange}.{id}", "One process's broadcasts", "100 broadcasts", format="Exclusive queue"),
     StoredQueue("amq.gen-{id}", "The same, for a user who may use only generated names", "100 broadcasts",
                 format="Exclusive queue"),
+    StoredQueue("{queue}.status.{id}", "Requests to a queue's scripts, and their replies", "100 broadcasts",
+                format="Exclusive queue"),
     StoredQueue("{rabbitmq-exchange}", "Routes to all queues", _ROUTES_ONLY, format="Direct", is_exchange=True),
     StoredQueue("{rabbitmq-outbox}.delay.{n}", "The delay ladder", _ROUTES_ONLY, format="Topic", is_exchange=True),
     StoredQueue("{cluster-exchange}", "Rule changes and heartbeats", _ROUTES_ONLY, format="Fanout", is_exchange=True),
     StoredQueue("{cluster-exchange}.console", "Live statistics", _ROUTES_ONLY, format="Fanout", is_exchange=True),
+    StoredQueue("{queue}.status", "Asks a queue's scripts what they have not acknowledged", _ROUTES_ONLY,
+                format="Fanout", is_exchange=True),
 )
 
 # fmt: on

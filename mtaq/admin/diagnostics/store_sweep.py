@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import re
-
 from mtaq.admin.diagnostics.finding import WARNING, Finding
 from mtaq.broker.address import RabbitMQAddress, parse_addresses
 from mtaq.broker.port import Broker
-from mtaq.broker.rabbitmq.management import ManagementApi, build_name_pattern
 from mtaq.broker.rabbitmq.registry import REGISTRY_QUEUE
 from mtaq.broker.setup import required_queues, select_custom_queues
 from mtaq.config import Settings
+from mtaq.deliver.store_references import list_unswept_queues
 from mtaq.model.errors import BrokerError
 
 _MAX_LISTED_QUEUES = 20
@@ -27,18 +25,7 @@ async def check_swept_queues(settings: Settings, broker: Broker) -> list[Finding
     except BrokerError as error:
         text = f"the store sweep deletes nothing while it cannot read your scripts' queues: {error}"
         return [Finding(WARNING, text, f"let the broker user configure and read them and {REGISTRY_QUEUE}*")]
-    api = ManagementApi.locate(address, settings.queues.rabbitmq_management, verify=settings.queues.rabbitmq_verify)
-    try:
-        queues = [] if api is None else await api.list_queues(None, totals_only=True)
-    except OSError:  # the check of the policies reports this
-        return []
-    swept_queues = [*(spec.name for spec in required_queues(settings)), *custom_queues, REGISTRY_QUEUE]
-    is_swept = re.compile(build_name_pattern(swept_queues)).fullmatch
-    names = sorted(
-        queue["name"]
-        for queue in queues
-        if queue.get("messages") and not queue.get("exclusive") and not is_swept(queue["name"])
-    )
+    names = await list_unswept_queues(settings, [*(spec.name for spec in required_queues(settings)), *custom_queues])
     if not names:
         return []
     suffix = f" and {len(names) - _MAX_LISTED_QUEUES} more" if len(names) > _MAX_LISTED_QUEUES else ""

@@ -233,6 +233,10 @@ class EmbeddedBroker:
         depth = await self._committer.execute(CountMessages(queue, include_unacked=True), timeout_s=_TIMEOUT_S)
         return depth if isinstance(depth, QueueDepth) else None
 
+    async def find_held_content(self, queue: str) -> set[str] | None:
+        """Return ``None``; ``read_all`` includes the unacknowledged messages."""
+        return None
+
     def describe_consumer_failure(self, queue: str) -> str:
         """Return an empty string, since consumers fail only together with the embedded queue."""
         return ""

@@ -227,6 +227,11 @@ class RabbitMQBroker:
         depth = await self._topology.depth(queue)
         return None if depth is None else await self._unacked_inspector.inspect(queue, depth)
 
+    async def find_held_content(self, queue: str) -> set[str] | None:
+        """See ``Broker.find_held_content``."""
+        depth = await self._topology.depth(queue)
+        return None if depth is None else await self._unacked_inspector.find_held_content(queue, depth)
+
     async def _count_delayed(self, queue: str) -> dict[int, int]:
         delayed: dict[int, int] = {}
         for rung_number in range(RUNGS):

@@ -69,6 +69,15 @@ class ManagementApi:
             parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl() for parts in map(urlsplit, self.urls)
         )
 
+    async def list_other_nonempty_queues(self, names: Sequence[str]) -> list[str]:
+        """Return the names of the shared queues with messages that ``list_queues(names)`` leaves out."""
+        is_named = re.compile(build_name_pattern(names)).fullmatch
+        return sorted(
+            queue["name"]
+            for queue in await self.list_queues(None, totals_only=True)
+            if queue.get("messages") and not queue.get("exclusive") and not is_named(queue["name"])
+        )
+
     async def list_queues(self, names: Sequence[str] | None, *, totals_only: bool = False) -> list[QueueInfo]:
         """Describe the named queues, and their urgent, delay and host queues; ``None`` describes all queues.
 

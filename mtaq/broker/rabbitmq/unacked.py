@@ -12,7 +12,7 @@ import secrets
 import time
 from dataclasses import replace
 
-from mtaq.broker.consumer_status import ConsumerStatus, encode_query, status_exchange
+from mtaq.broker.consumer_status import STORED_QUERY_PREFIX, ConsumerStatus, encode_query, status_exchange
 from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.fanout import FanoutSubscription, broadcast
 from mtaq.broker.rabbitmq.link import AmqpLink
@@ -58,13 +58,27 @@ class UnackedInspector:
             return depth
         return replace(depth, unacked=count, unacked_ids=frozenset(ids) if is_complete and not depth.ready else None)
 
+    async def find_held_content(self, queue: str, depth: QueueDepth) -> set[str] | None:
+        """See ``Broker.find_held_content``."""
+        replies = await self._ask_scripts(queue, depth.consumers, STORED_QUERY_PREFIX)
+        if any(not reply.is_complete or (reply.ids and reply.stored_names is None) for reply in replies):
+            return None
+        if _count_consumers(replies) < depth.consumers:  # another program, which is harmless if the queue is empty
+            if await self._ask_api(queue) != (0, 0):
+                return None
+        elif not depth.consumers and (totals := await self._ask_api(queue)) is not None:
+            total, unacked = totals  # a program can hold messages without being a consumer, as after ``basic.get``
+            if min(unacked, total - depth.ready) > sum(len(reply.ids) for reply in replies):
+                return None
+        return {name for reply in replies for name in reply.stored_names or ()}
+
     async def close(self) -> None:
         """Stop listening for replies."""
         polls, self._polls = self._polls, {}
         await asyncio.gather(*(poll.subscription.stop() for poll in polls.values()))
         await self._link.close()
 
-    async def _ask_scripts(self, queue: str, consumer_count: int) -> list[ConsumerStatus]:
+    async def _ask_scripts(self, queue: str, consumer_count: int, query_prefix: str = "") -> list[ConsumerStatus]:
         replies: list[ConsumerStatus] = []
         exchange = status_exchange(queue)
         with contextlib.suppress(BrokerError, TimeoutError):
@@ -73,7 +87,7 @@ class UnackedInspector:
                     await self._link.open()
                     self._polls[queue] = self._polls.get(queue) or _StatusPoll(self._link, self._options, exchange)
                 if queue in self._polls and not self._link.is_blocked:
-                    await self._polls[queue].collect(replies, consumer_count)
+                    await self._polls[queue].collect(replies, consumer_count, query_prefix)
         return replies
 
     async def _ask_api(self, queue: str) -> tuple[int, int] | None:
@@ -104,14 +118,14 @@ class _StatusPoll:
         self._replies_by_query: dict[str, asyncio.Queue[ConsumerStatus]] = {}
         self.subscription = FanoutSubscription(link, options, exchange, self._on_broadcast)
 
-    async def collect(self, replies: list[ConsumerStatus], consumer_count: int) -> None:
+    async def collect(self, replies: list[ConsumerStatus], consumer_count: int, query_prefix: str) -> None:
         """Append to *replies* until they cover all consumers.
 
         Raises:
             TimeoutError: They don't, or there are no consumers: a script that is shutting down may still hold messages.
         """
         await self._is_listening.wait()
-        query = secrets.token_hex(8)
+        query = query_prefix + secrets.token_hex(8)
         incoming = self._replies_by_query[query] = asyncio.Queue()
         try:
             await broadcast(self._link, self._options, self._exchange, encode_query(query), timeout_s=_REPLY_TIMEOUT_S)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterable, Iterator
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote
 
@@ -101,6 +101,16 @@ class BucketBackend:
         """Return the size of an object."""
         return int(_request_object(name, self._store.head)["size"])
 
+    def modified_at(self, name: str) -> datetime:
+        """Return the modification time of an object."""
+        modified_at: datetime = _request_object(name, self._store.head)["last_modified"]
+        return modified_at
+
+    def touch(self, name: str) -> None:
+        """Write an empty object."""
+        with _translate_errors(name):
+            self._store.put(_to_object_path(name), b"")
+
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects in batches, ignoring missing ones."""
         remaining_paths = [_to_object_path(name) for name in names]
@@ -145,7 +155,7 @@ class BucketUpload:
 
 
 def _to_object_path(name: str) -> str:
-    return f"{_OBJECT_PREFIX}/{name}" if is_managed_name(name) else name
+    return f"{_OBJECT_PREFIX}/{name}" if is_managed_name(name) or name.startswith(MARKER_NAME) else name
 
 
 def _request_object(name: str, send: Callable[[str], T]) -> T:
@@ -153,7 +163,7 @@ def _request_object(name: str, send: Callable[[str], T]) -> T:
 
     If the object is not there, the plain name is tried, since a script may have written it.
     """
-    if get_origin_store_id(name) is not None:
+    if get_origin_store_id(name) is not None or name.startswith(MARKER_NAME):
         with _translate_errors(name):
             return send(_to_object_path(name))
     if is_managed_name(name):

@@ -116,6 +116,22 @@ class DirectoryBackend:
         except OSError as error:
             raise _to_store_error(error) from error
 
+    def modified_at(self, name: str) -> datetime:
+        """Return the modification time of a file."""
+        try:
+            return datetime.fromtimestamp(os.stat(self._get_path(name)).st_mtime, UTC)
+        except FileNotFoundError as error:
+            raise self._make_missing_file_error(name) from error
+        except OSError as error:
+            raise _to_store_error(error) from error
+
+    def touch(self, name: str) -> None:
+        """Create an empty file, or update its modification time."""
+        try:
+            Path(self._get_path(name)).touch()
+        except OSError as error:
+            raise _to_store_error(error) from error
+
     def delete(self, names: Iterable[str]) -> None:
         """Delete files, ignoring missing ones."""
         try:

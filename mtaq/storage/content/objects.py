@@ -72,6 +72,16 @@ class StorageBackend(Protocol):
             ContentLost: The object does not exist.
         """
 
+    def modified_at(self, name: str) -> datetime:
+        """Return when one of mtaq's objects was last written.
+
+        Raises:
+            ContentLost: The object does not exist.
+        """
+
+    def touch(self, name: str) -> None:
+        """Write an empty object, which need not survive a crash."""
+
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects, ignoring missing ones."""
 

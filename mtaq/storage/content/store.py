@@ -109,6 +109,8 @@ class MessageStore:
             if self.guard is not None:
                 self.guard.check(len(content))
             self.write(object_name, content, is_new=not name)
+            if self.guard is not None:
+                self.guard.record(len(content))
             return StoredKey(object_name, copies, header_bytes, len(content), hashlib.sha256(content).hexdigest())
 
         return await self.run(put)
@@ -230,7 +232,7 @@ def open_message_store(options: StorageOptions) -> MessageStore | None:
     if options.storage_address is None:
         return None
     store = MessageStore(options.storage_address, timeout_s=options.storage_timeout, threads=options.storage_threads)
-    store.guard = SpaceGuard(options)
+    store.guard = SpaceGuard(store.backend, options)
     return store
 
 
@@ -266,7 +268,7 @@ class ContentWriter:
     def _write(self, data: bytes) -> None:
         upload = self._open()
         if self._store.guard is not None:
-            self._store.guard.check(len(data))
+            self._store.guard.check(len(data), uploaded_bytes=self.size_bytes - len(data))
         self._hasher.update(data)
         upload.write(data)
 
@@ -281,6 +283,8 @@ class ContentWriter:
 
     def _commit(self) -> None:
         self._open().commit()
+        if self._store.guard is not None:
+            self._store.guard.record(self.size_bytes)
 
     async def abort(self) -> None:
         """Discard the upload. On failure, garbage collection removes it later."""

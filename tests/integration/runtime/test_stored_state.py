@@ -69,10 +69,12 @@ NEVER_SEEN = {
     "tls-reports/{day}.sent": "reports are published on the next day",
     ".taken/{id}.{file}": "exists only for a moment",
     "console-certificate.json": "needs a console with its own certificate",
+    ".mtaq-store-rejected": "needs a full store",
+    ".mtaq-store-sweep-error": "needs a failed sweep",
     "mtaq.queues.lock": "exists only for a moment",
     "journal/neighbours": "needs a second instance with its own journal",
     "journal/copied-until": "needs a database outage",
-    "{cluster-exchange}.{id}": "needs a RabbitMQ user with restricted permissions",
+    "amq.gen-{id}": "needs a RabbitMQ user with restricted permissions",
 }
 #: The files and SQLite tables that only one of the two setups has.
 CLUSTER_ONLY = {
@@ -170,6 +172,7 @@ def exercised_relay(directory: Path, address: str, **options: object):
             directory, address, **{f"rabbitmq-{name}": name for name in queues.split()}, **options,
             data_directory=directories[Location.DATA], run_directory=directories[Location.RUN],
             storage_address=f"dir://{directories[Location.MESSAGE_STORE]}", storage_threshold="10KB",
+            storage_max_size="1GB",
             spool_directory=directories[Location.SPOOL], spool_fail_directory=directories[Location.FAILED_SPOOL],
             spool_remove="false", smtp_sink_directory=sink.maildir, smtp_archive="archive", storage_queues="review",
             application_log=f"stderr,{directories[Location.LOG]}/mtaq.log",

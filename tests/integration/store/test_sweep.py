@@ -23,6 +23,7 @@ from mtaq.model.times import format_time, utc_now
 from mtaq.storage.content.directory import prepare_directory
 from mtaq.storage.content.store import open_message_store
 from tests.support.cli import run_cli
+from tests.support.postgresql import PostgresServer
 from tests.support.queues import Inbox
 from tests.support.waiting import MAX_WAIT_S
 
@@ -167,15 +168,21 @@ async def declare_host_queues(host: Host, *queues: str, ttl_s: int) -> None:
 
 
 @pytest.mark.parametrize("host", [RABBITMQ], indirect=True)
-async def test_store_sweep_and_queue_commands_include_per_host_queues(host: Host) -> None:
+async def test_store_sweep_and_queue_commands_include_per_host_queues(host: Host, postgresql: PostgresServer) -> None:
+    await host.broker.close()
+    host.options.append(f"--database-address={postgresql.create_database()}")  # only a cluster has these queues
+    host.settings = load(path=None, environ={}, overrides=host.options)
+    host.broker = create_broker(host.settings, "test")
+    await host.broker.start()
     await declare_host_queues(host, "outbox.host.1", "outbox.host.2", "outbox.host.2.urgent", ttl_s=900)
     queues = ["outbox", "outbox.host.2", "outbox.host.2.urgent"]
     for queue in queues:
         await host.publish(queue, key=await host.key(), recipient=f"{queue}@example.com")
     assert await host.sweep(40, 80) == 0
 
+    await host.publish("outbox.host.1")  # the listing stops at the first queue without mail or a consumer
     rows = json.loads((await asyncio.to_thread(run_cli, "queue", "list", "--json", *host.options)).stdout)
-    assert sum(row["ready"] for row in rows) == 3
+    assert sum(row["ready"] for row in rows) == 4
     exported = (await host.command("export", "outbox")).stdout
     assert all(f"{queue}@example.com" in exported for queue in queues)
 

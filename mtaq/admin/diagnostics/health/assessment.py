@@ -8,7 +8,7 @@ from mtaq.admin.diagnostics.certificates import CHAIN_FIX, EXPIRY_WARNING, descr
 from mtaq.admin.diagnostics.finding import ERROR, WARNING
 from mtaq.admin.diagnostics.health import backlog, delivery, outages, scripts, source_ips
 from mtaq.admin.diagnostics.health.observation import Observation
-from mtaq.admin.diagnostics.health.problem import Problem
+from mtaq.admin.diagnostics.health.problem import Problem, as_sentence
 from mtaq.admin.diagnostics.health.resources import Disk
 
 #: A large disk is nearly full when its free space is below both of these.
@@ -32,6 +32,26 @@ def describe_disk(disk: Disk) -> str:
     free_bytes = disk.space.free_bytes
     free_space_text = f"{free_bytes / 1e9:.1f} GB" if free_bytes >= 10**9 else f"{free_bytes / 1e6:.0f} MB"
     return f"{free_space_text} free for {disk.directory} ({disk.key})"
+
+
+def check_store(observation: Observation) -> Iterator[Problem]:
+    """Report a message store that is full, or that cannot be cleaned up."""
+    state = observation.store_state
+    if state.shortage or state.obstacle:
+        effect = "Large messages get 452." if state.shortage else "Large messages will get 452 when it is full."
+        yield Problem(
+            rule="store full", severity=ERROR if state.shortage else WARNING,
+            title="The message store is full" if state.shortage else "The message store is nearly full",
+            text=" ".join(filter(None, [effect, as_sentence(state.shortage), as_sentence(state.obstacle)])),
+            fix="`mtaq store sweep` says what the store keeps and why. Set or raise storage-max-size, or free up disk "
+            "space.",
+        )  # fmt: skip
+    if state.sweep_error:
+        yield Problem(
+            rule="store sweep", severity=WARNING, title="The message store sweep is failing",
+            text=f"Old content is not being deleted. {as_sentence(state.sweep_error)}",
+            fix="Fix the cause and run `mtaq store sweep`, which also reads queues of any length.",
+        )  # fmt: skip
 
 
 def check_expiry(observation: Observation) -> Iterator[Problem]:
@@ -70,6 +90,7 @@ CHECKS: tuple[Callable[[Observation], Iterator[Problem]], ...] = (
     outages.check_broker,
     outages.check_processes,
     outages.check_storage,
+    check_store,
     outages.check_tokens,
     backlog.check_pauses,
     backlog.check_outbox,

@@ -24,11 +24,12 @@ from mtaq.admin.diagnostics.health.resources import (
     read_resources,
 )
 from mtaq.admin.diagnostics.health.set_aside import SetAside, read_set_aside
+from mtaq.admin.diagnostics.health.store_state import StoreState, read_store_state
 from mtaq.broker.connect import connection
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import get_limited_queues, inspect_script_queues, required_queues
 from mtaq.config import Settings
-from mtaq.model.errors import MtaqError
+from mtaq.model.errors import MtaqError, StoreFull
 from mtaq.model.queue_message import QueueDepth
 from mtaq.rules.blocking import run_in_thread
 from mtaq.rules.database import open_database
@@ -78,6 +79,7 @@ class Observation:
     rules: Rules = field(default_factory=dict)
     database_error: str = ""
     store_error: str = ""
+    store_state: StoreState = field(default_factory=StoreState)
     store_probed_at: float = 0.0
     unavailable_ips: Sequence[UnavailableIp] = ()
     owners_read_at: float = 0.0
@@ -119,8 +121,9 @@ async def observe(
         observation.processes = await processes_task
         if previous is not None and 0 <= observation.now - previous.store_probed_at < _STORE_PROBE_INTERVAL_S:
             observation.store_error, observation.store_probed_at = previous.store_error, previous.store_probed_at
+            observation.store_state = previous.store_state
         else:
-            observation.store_error = await _probe_store(settings, observation.processes)
+            observation.store_error, observation.store_state = await _probe_store(settings, observation.processes)
             observation.store_probed_at = observation.now
 
     async def observe_queues() -> None:
@@ -241,11 +244,11 @@ async def _read_unavailable_ips(settings: Settings) -> list[UnavailableIp]:
         return []
 
 
-async def _probe_store(settings: Settings, processes: ProcessHealth) -> str:
-    """Return why the message store is unusable, or an empty string."""
+async def _probe_store(settings: Settings, processes: ProcessHealth) -> tuple[str, StoreState]:
+    """Return why the message store is unusable, or an empty string, and its state."""
     address = settings.storage.storage_address
     if address is None or (address.kind == "dir" and not processes.supervisors):  # created on first start
-        return ""
+        return "", StoreState()
     failure = processes.latest("store.lost")
     try:
         store = open_message_store(settings.storage)
@@ -253,8 +256,11 @@ async def _probe_store(settings: Settings, processes: ProcessHealth) -> str:
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S):
             stack.push_async_callback(store.close)
             await run_in_thread(store.read_id, timeout_s=TIMEOUT_S)
-            if failure is not None and time.time() - failure.at < _WRITE_PROBE_WINDOW_S:
+            state = await run_in_thread(lambda: read_store_state(store, settings.storage), timeout_s=TIMEOUT_S)
+            if failure is not None and not state.shortage and time.time() - failure.at < _WRITE_PROBE_WINDOW_S:
                 await store.discard(await store.put(b"mtaq health probe\r\n"))
+    except StoreFull as error:
+        return "", StoreState(shortage=str(error))
     except (MtaqError, OSError) as error:
-        return _describe_error(error)
-    return ""
+        return _describe_error(error), StoreState()
+    return "", state
