@@ -12,6 +12,7 @@ from mtaq.broker.consumer_status import status_exchange
 from mtaq.broker.health import MAX_RECONNECT_DELAY_S, MIN_RECONNECT_DELAY_S, PROBE_QUEUE, OutageLog, connect_with_retry
 from mtaq.broker.options import USUAL_PLAIN_QUEUES
 from mtaq.broker.port import Broker
+from mtaq.broker.retry_queues import RetryQueues
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TopologyMismatch
 from mtaq.model.queue_message import QueueDepth, QueueSpec, is_outbox_subqueue
@@ -39,6 +40,8 @@ def create_broker(settings: Settings, name: str, *, settle_within_s: float = 0.0
     queues = settings.queues
     # The other configured queues, such as the inbox, may be the outbox of another relay.
     plain_queues = {queues.rabbitmq_dead, queues.rabbitmq_refused or "", *get_result_queue_names(settings)}
+    for queue in get_script_queue_names(settings):
+        plain_queues |= {spec.name for spec in RetryQueues(queue, is_embedded=False).list_specs()}
     return open_broker(
         BrokerOptions(
             addresses=parse_addresses(",".join(queues.rabbitmq_address)),

@@ -29,7 +29,7 @@ from mtaq.client.message import Message
 from mtaq.client.prefetch import DEFAULT_PREFETCH
 from mtaq.client.registration import QueueRegistrar
 from mtaq.client.renamed import renamed_arguments
-from mtaq.client.reporter import StatusReporter
+from mtaq.client.reporter import ReportedConsumer, StatusReporter
 from mtaq.client.results import DeliveryResult
 from mtaq.config.storage import parse_storage_address
 from mtaq.model.amqp_headers import REDELIVERED_HEADER
@@ -261,11 +261,15 @@ class Queues:
         """Create a consumer that this connection reports on, stops and closes."""
         consumption = factory(self.publish_encoded, self._broker, queue, forward=self._publish, store=self._read_store)
         self._consumptions.append(consumption)
-        if self._reporter is not None:
-            self._reporter.add(queue, consumption)
+        self.report_on(queue, consumption)
         if self._stopping:
             consumption.stop()
         return consumption
+
+    def report_on(self, queue: str, consumer: ReportedConsumer) -> None:
+        """Answer the relay's queries about the messages of *queue* that *consumer* holds."""
+        if self._reporter is not None:
+            self._reporter.add(queue, consumer)
 
     @renamed_arguments(make="message_factory")
     async def results(

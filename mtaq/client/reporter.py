@@ -12,10 +12,11 @@ import logging
 import threading
 import time
 from dataclasses import replace
+from typing import Protocol
 
 from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.consumer_status import STORED_QUERY_PREFIX, ConsumerStatus, decode_query, status_exchange
-from mtaq.client.consumption import Consumption
+from mtaq.client.unacked import UnackedMessages
 from mtaq.model.errors import BrokerError
 from mtaq.runtime.tasks import BackgroundTasks
 from mtaq.storage.content.lifetime import find_referenced_names
@@ -28,19 +29,31 @@ _BLOCKED_AFTER_S = 0.3
 _log = logging.getLogger("mtaq.client")
 
 
+class ReportedConsumer(Protocol):
+    """What the reporter needs to know about a consumer."""
+
+    @property
+    def unacked(self) -> UnackedMessages:
+        """The messages that it holds."""
+
+    @property
+    def is_consuming(self) -> bool:
+        """Whether the broker counts it as a consumer."""
+
+
 class StatusReporter:
     """Reports on the consumers of one connection. Create it in their event loop."""
 
     def __init__(self, options: BrokerOptions) -> None:
         self._options = replace(options, declare=True, name=f"{options.name} status")
         self._script_loop = asyncio.get_running_loop()
-        self._consumptions: dict[str, list[Consumption]] = {}
+        self._consumptions: dict[str, list[ReportedConsumer]] = {}
         self._is_closed = False
         self._thread_loop: asyncio.AbstractEventLoop | None = None
         self._changed = asyncio.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run()), name=self._options.name, daemon=True)
 
-    def add(self, queue: str, consumption: Consumption) -> None:
+    def add(self, queue: str, consumption: ReportedConsumer) -> None:
         """Start reporting on a consumer of *queue*."""
         self._consumptions.setdefault(queue, []).append(consumption)
         if self._thread.ident is None:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from mtaq.broker.address import RabbitMQAddress
+from mtaq.broker.consumer_status import status_exchange
 from mtaq.broker.options import BrokerOptions
 from mtaq.broker.port import NO_HEADERS, Consumer, ScanSelector
 from mtaq.broker.rabbitmq.consume import OnMessage, RabbitMQConsumer
@@ -32,7 +33,7 @@ from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.broker.rabbitmq.trim import QueueTrim
 from mtaq.broker.rabbitmq.unacked import UnackedInspector
 from mtaq.broker.rabbitmq.urgent import UrgentFirstConsumer, UrgentQueues
-from mtaq.model.errors import UnconfirmedPublish
+from mtaq.model.errors import BrokerError, UnconfirmedPublish
 from mtaq.model.queue_message import (
     BrokerState,
     QueueDelivery,
@@ -45,6 +46,7 @@ from mtaq.model.queue_message import (
 
 #: Startup waits this long if a firewall drops connections to the management API.
 _MEMBERS_TIMEOUT_S = 5.0
+_STATUS_EXCHANGE_TIMEOUT_S = 2.0
 
 
 class RabbitMQBroker:
@@ -73,6 +75,7 @@ class RabbitMQBroker:
         status_link = AmqpLink(options.addresses, options, "status")
         self._unacked_inspector = UnackedInspector(status_link, self._topology, self._api, options)
         self._registry = QueueRegistry(self._publish_link, self._consume_link, status_link, options)
+        self._queried_queues: set[str] = set()
         self._consumers: list[UrgentFirstConsumer] = []
         self._subscriptions: list[FanoutSubscription] = []
 
@@ -229,6 +232,10 @@ class RabbitMQBroker:
 
     async def find_held_content(self, queue: str) -> set[str] | None:
         """See ``Broker.find_held_content``."""
+        if self._options.declare and queue not in self._queried_queues:  # RabbitMQ logs a query for a missing exchange
+            self._queried_queues.add(queue)
+            with contextlib.suppress(BrokerError):
+                await self.broadcast(status_exchange(queue), b"", timeout_s=_STATUS_EXCHANGE_TIMEOUT_S)
         depth = await self._topology.depth(queue)
         return None if depth is None else await self._unacked_inspector.find_held_content(queue, depth)
 

@@ -31,6 +31,7 @@ from mtaq.client.script.failures import OUTAGE_DELAY_S, choose_retry_delay_s, de
 from mtaq.client.script.loading import format_traceback
 from mtaq.client.script.message import ScriptMessage, finish_message
 from mtaq.client.script.workers import HandlerResult
+from mtaq.client.unacked import UnackedMessages
 from mtaq.model.amqp_headers import (
     DUE_HEADER,
     FAILING_SINCE_HEADER,
@@ -98,6 +99,14 @@ class RetryPlan(NamedTuple):
     failing_since_ms: int | None
 
 
+class _RetryStatus:
+    """The consumer of the due retries, as the relay sees it. Unless it reports, no stored content is deleted early."""
+
+    def __init__(self) -> None:
+        self.unacked = UnackedMessages()
+        self.is_consuming = False
+
+
 class ScriptConsumption(Consumption):
     """A ``Consumption`` of ``ScriptMessage`` objects, which are settled with ``settle``."""
 
@@ -125,6 +134,7 @@ class ScriptConsumption(Consumption):
         self._has_retry_queues = False
         self._has_tried_to_declare = asyncio.Event()
         self._retry_consumer: Consumer | None = None
+        self._retry_status = _RetryStatus()
         self._due_deliveries: asyncio.Queue[QueueDelivery] = asyncio.Queue()
         self._running_retries: dict[QueueDelivery, asyncio.Future[float]] = {}  # with the seconds that they wasted
         self._retry_tasks, self._failure_tasks = BackgroundTasks(), BackgroundTasks()
@@ -158,6 +168,7 @@ class ScriptConsumption(Consumption):
         self._has_tried_to_declare.set()
         consumer, self._retry_consumer = self._retry_consumer, None
         if consumer is not None:
+            self._retry_status.is_consuming = False
             await consumer.stop()
         await super().aclose()
         while not self._due_deliveries.empty():
@@ -192,8 +203,10 @@ class ScriptConsumption(Consumption):
         self._retry_consumer = self._broker.consume(
             self._retry_queues.due_queue,
             prefetch=count + _EXTRA_RETRY_PREFETCH,
-            on_message=self._due_deliveries.put_nowait,
+            on_message=lambda delivery: self._due_deliveries.put_nowait(self._retry_status.unacked.track(delivery)),
         )
+        self._retry_status.is_consuming = True
+        self._queues.report_on(self._retry_queues.due_queue, self._retry_status)
         for _ in range(count):
             self._retry_tasks.start(self._feed_retries(count * _WORKERS_PER_RETRY / self._options.workers - 1))
 

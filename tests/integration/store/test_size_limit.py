@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import os
+import sys
 import time
 from collections.abc import AsyncIterator
 from datetime import timedelta
@@ -33,6 +34,7 @@ from mtaq.storage.content.lifetime import KeepReason, make_done_note, make_open_
 from mtaq.storage.content.store import open_message_store
 from tests.integration.store.test_sweep import RABBITMQ, Host
 from tests.support.cli import run_cli
+from tests.support.instance import wait_until
 from tests.support.queues import Inbox
 from tests.support.rabbitmq import managed_node
 from tests.support.waiting import MAX_WAIT_S
@@ -154,6 +156,27 @@ async def test_nothing_is_deleted_early_while_a_consumer_does_not_report_its_mes
     result = await make_room(host)
     assert result.kept == {KeepReason.IN_DOUBT: 9}
     assert f"{host.prefix}review" in result.doubt
+
+
+@ONLY_RABBITMQ
+async def test_mail_that_mtaq_script_is_retrying_protects_only_its_own_content(host: Host, tmp_path: Path):
+    script, marker = tmp_path / "script.py", tmp_path / "retrying"
+    script.write_text(
+        "import time\ndef handle(message):\n    assert message.tries\n"
+        f"    open({str(marker)!r}, 'w').close()\n    time.sleep(600)\n"
+    )
+    held, *others = await store_finished(host, 9)
+    await host.publish("inbox", key=str(held), recipient="ann@example.com")
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "mtaq", "script", script, *host.options)
+    try:
+        await asyncio.to_thread(wait_until, marker.exists, "the retry")
+        async with asyncio.timeout(MAX_WAIT_S):
+            while (await make_room(host)).doubt:
+                assert len(list_contents(host)) == 9
+    finally:
+        process.kill()
+        await process.wait()
+    assert list_contents(host) == {key.name for key in (held, *others[3:])}
 
 
 async def test_content_that_new_mail_has_written_again_is_unfinished(host: Host):
