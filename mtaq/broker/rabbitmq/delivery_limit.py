@@ -39,7 +39,8 @@ _LOOKUP_RETRY_S = 60.0
 _PUBLISH_TIMEOUT_S = 30.0
 #: How long previews of a queue are suspended after a renewal fails, so that polling does not use up the limit.
 _SUSPEND_DURATION_S = 3600.0
-_is_delay_queue = re.compile(r".*\.delay\.\d+").fullmatch
+#: The delay ladder, and the queues in which mail waits after a script has failed on it.
+_is_delay_queue = re.compile(r".*\.(delay\.\d+|retry\.(5|30|300)s)").fullmatch
 
 
 def delivery_count(properties: ContentProperties) -> int:
@@ -67,7 +68,7 @@ class DeliveryLimitGuard:
         Raises:
             BrokerUnavailable: The queue cannot be scanned safely.
         """
-        if _is_delay_queue(queue):  # these dead-letter towards the outbox, where an early message is delayed again
+        if _is_delay_queue(queue):  # a copy would wait all over again; at the limit, a message only moves on early
             return math.inf
         if self._api is None or time.monotonic() < self._next_lookup_at:
             return DEFAULT_RENEWAL_COUNT

@@ -12,8 +12,9 @@ import pytest
 from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.rabbitmq.delivery_limit import DEFAULT_RENEWAL_COUNT
+from mtaq.broker.retry_queues import RETRY_DELAYS_S, RetryQueues
 from mtaq.model.errors import BrokerUnavailable
-from mtaq.model.queue_message import ScannedMessage, copy_for_republish
+from mtaq.model.queue_message import QueueSpec, ScannedMessage, copy_for_republish
 from tests.support.cli import run_cli
 from tests.support.queues import MAX_WAIT_S, queue_message, unique_name, unique_queue
 from tests.support.rabbitmq import RabbitNode
@@ -69,6 +70,21 @@ async def test_repeated_partial_scans_lose_no_messages_to_rabbitmq_delivery_limi
     for limit in [40] * 5 + [1, 10, 25] * 6:
         assert len(set(await read(broker, queue, limit))) == limit
     assert await read(broker, queue) == bodies
+
+
+@pytest.mark.parametrize("delay_s", RETRY_DELAYS_S)
+async def test_scans_do_not_restart_the_wait_in_a_retry_queue(
+    rabbitmq: RabbitNode, broker: Broker, delay_s: int
+) -> None:
+    """The health assessment reads these queues continually. This one has no TTL, so the message stays."""
+    queue, _ = RetryQueues(unique_name(), is_embedded=False).route(delay_s)
+    await broker.declare([QueueSpec(name=queue)])
+    await broker.publish(queue, queue_message(b"waiting"), timeout_s=MAX_WAIT_S)
+    messages: list[ScannedMessage] = []
+    for _ in range(DEFAULT_RENEWAL_COUNT + 3):
+        await broker.scan(queue, messages.append, limit=1)
+    assert [message.body for message in messages] == [b"waiting"] * (DEFAULT_RENEWAL_COUNT + 3)
+    assert "redelivered" not in messages[-1].headers  # which every copy has
 
 
 async def test_message_survives_more_failed_queue_moves_than_rabbitmq_delivery_limit(
