@@ -288,7 +288,8 @@ class Topology:
         """Return the depths of the host queues of *outbox*, including their urgent queues.
 
         AMQP cannot list queues, but these are numbered without gaps, so no database is needed to find them. The last
-        one is a spare, so *stop_at_unused* avoids asking for a missing queue. It can miss mail while no host runs.
+        one is a spare, so *stop_at_unused* avoids asking for a missing queue. It misses the queues after that of
+        a host that is down.
         """
         depths: dict[str, QueueDepth] = {}
         if not self._options.has_host_queues:

@@ -65,7 +65,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 def list_queues(args: argparse.Namespace) -> int:
     """Print the number of messages in each queue and its delay queues."""
-    rows = run_with_broker(args, _fetch_depths, polls=True)
+    rows = run_with_broker(args, _fetch_depths)
     if args.json:
         print(json.dumps(rows, indent=2))
     else:

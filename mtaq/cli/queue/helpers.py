@@ -43,20 +43,18 @@ def run_with_broker(
     operation: Callable[[Settings, Broker], Awaitable[T]],
     *,
     audit_command: str | Callable[[T], str] = "",
-    polls: bool = False,
 ) -> T:
     """Run *operation* with a connection to the configured broker. On failure, exit with the matching status.
 
     Args:
         audit_command: The command to record in the audit log, or a function of the result that returns it; empty for
             read-only operations.
-        polls: Whether it only displays depths; see ``create_broker``.
     """
     settings = load_or_exit(args)
     try:
         author = get_current_author() if audit_command else None
         switch_to_service_user(settings)
-        result = run_in_loop(_connect_and_run(settings, operation, polls))
+        result = run_in_loop(_connect_and_run(settings, operation))
         if author is not None:
             audit_operation(
                 settings, author, audit_command if isinstance(audit_command, str) else audit_command(result)
@@ -85,8 +83,8 @@ def switch_to_service_user(settings: Settings) -> None:
         try_create_directories(settings)
 
 
-async def _connect_and_run(settings: Settings, operation: Callable[[Settings, Broker], Awaitable[T]], polls: bool) -> T:
-    async with connection(settings, polls=polls) as broker:
+async def _connect_and_run(settings: Settings, operation: Callable[[Settings, Broker], Awaitable[T]]) -> T:
+    async with connection(settings) as broker:
         return await operation(settings, broker)
 
 

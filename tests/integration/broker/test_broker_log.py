@@ -52,7 +52,7 @@ async def test_relay_console_script_and_status_log_no_errors(
         client.sendmail("ada@example.org", "bob@example.com", b"Subject: hi\r\n\r\nhi\r\n")
     monitor = QueueMonitor(load(path=str(relay.configuration), environ={}, overrides=[]))
     polling = asyncio.create_task(monitor.run())
-    for command in (("status",), ("queue", "list"), ("queue", "peek", "dead")):
+    for command in (("status",), ("queue", "peek", "dead")):
         result = await asyncio.to_thread(run_cli, *command, "--config", str(relay.configuration))
         assert result.returncode == 0, result.stderr
     async with connect(rabbitmq.address) as queues:

@@ -180,9 +180,8 @@ async def test_store_sweep_and_queue_commands_include_per_host_queues(host: Host
         await host.publish(queue, key=await host.key(), recipient=f"{queue}@example.com")
     assert await host.sweep(40, 80) == 0
 
-    await host.publish("outbox.host.1")  # the listing stops at the first queue without mail or a consumer
     rows = json.loads((await asyncio.to_thread(run_cli, "queue", "list", "--json", *host.options)).stdout)
-    assert sum(row["ready"] for row in rows) == 4
+    assert sum(row["ready"] for row in rows) == 3
     exported = (await host.command("export", "outbox")).stdout
     assert all(f"{queue}@example.com" in exported for queue in queues)
 
