@@ -8,8 +8,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
-import os
-import shutil
 import smtplib
 import subprocess
 from collections.abc import Iterator
@@ -244,8 +242,8 @@ def test_full_disk(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
         stack.callback(subprocess.run, ["umount", "--lazy", data], check=True)
         site = Installation(stack, tmp_path)
-        with (data / "filler").open("wb") as file:
-            os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(data).free)
+        with (data / "filler").open("wb", buffering=0) as file, pytest.raises(OSError, match="No space left"):
+            file.writelines(itertools.repeat(bytes(65536)))  # the relay writes too, so the free space is not known
         with site.expect_incident("disk"):
             (data / "filler").unlink()
 
