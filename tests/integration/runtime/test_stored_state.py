@@ -272,15 +272,14 @@ def use_outbox(relay: Relay, sink: Sink, provider: ProviderSink) -> None:
 
 
 def use_script(relay: Relay, path: Path) -> None:
-    """Run ``mtaq script`` until it has handled a message, and so has declared its queues."""
-    marker = path.with_suffix(".ran")
-    path.write_text(f"def handle(message):\n    open({str(marker)!r}, 'w').close()\n    message.discard()\n")
+    """Run ``mtaq script`` until a message waits in one of its retry queues."""
+    path.write_text("def handle(message):\n    raise LookupError\n")
     with connect(str(relay.options["rabbitmq-address"])) as queues:
         queues.publish("inbox", {"recipient": "bob@example.com", "mime": "Subject: hi\r\n\r\nhi\r\n"})
     command = [sys.executable, "-m", "mtaq", "script", str(path), "--config", str(relay.configuration)]
     with subprocess.Popen(command) as script:
         try:
-            wait_until(marker.exists, "the script")
+            wait_until(lambda: "LookupError" in run(relay, "status"), "the script to fail")
         finally:
             script.terminate()
 
