@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from mtaq.storage import catalogue
 from tests.benchmarks.processes import memory_bytes
 from tests.support.instance import ROOT, Relay, Sink, wait_until
 from tests.support.rabbitmq import RabbitNode, running_node
@@ -105,6 +106,8 @@ def test_100_mb_message_is_relayed_unchanged_without_being_held_in_memory(
 
         send(relay.port, 1)
         wait_until(lambda: len(sink.notes()) == 1, "the small message")
+        assessment = Path(relay.options["run-directory"]) / catalogue.ALERTS_IN_RUN_DIRECTORY.name
+        wait_until(assessment.exists, "the supervisor to load and run the health assessment")
         assert relay.process is not None
         pids = {"supervisor": relay.process.pid, "script": script.pid}
         pids |= {role: relay.worker_pids(role)[0] for role in ("receive", "deliver")}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from datetime import UTC, datetime, timedelta
-from types import SimpleNamespace
 
 import pytest
 
@@ -129,7 +128,8 @@ def test_full_disk_keeps_mail_history_up_to_a_tenth_of_the_disk(tmp_path, monkey
     names = [f"mail.20261215T0{hour}0000.deliver-1.jsonl" for hour in range(4)]
     for name in (*names, "dialogues.20261215T130000.deliver-1.jsonl"):
         (tmp_path / name).write_bytes(bytes(1000))
-    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=0, f_frsize=1, f_blocks=disk_bytes))
+    full_disk = os.statvfs_result((1, 1, disk_bytes, 0, 0, 0, 0, 0, 0, 255))  # one-byte blocks, none of them free
+    monkeypatch.setattr(os, "statvfs", lambda _: full_disk)
     for _ in range(3):
         prune_history(tmp_path, LIMITS, NOW.replace(tzinfo=None))
     assert sorted(path.name for path in tmp_path.glob("*.jsonl")) == names[-kept_count:]
