@@ -80,7 +80,7 @@ def _create_webhook(url: str) -> NotifyBase | None:
         service.fullpath = f"{parts.path}?{parts.query}" if parts.query else parts.path
         if parts.username:
             service.user, service.password = unquote(parts.username), unquote(parts.password or "")
-    return service  # type: ignore[no-any-return]
+    return service  # type: ignore[no-any-return]  # typed as Any above, to set attributes of the JSON plugin
 
 
 def _classify_failure(log: str) -> str:

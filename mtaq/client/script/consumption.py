@@ -52,7 +52,7 @@ from mtaq.model.queue_message import QueueDelivery, QueueMessage
 from mtaq.runtime.tasks import BackgroundTasks
 from mtaq.storage.content.store import MessageStore
 
-#: What the sender is told. The exception may reveal details of the operator's systems.
+#: The reason in the bounce. The exception may reveal details of the operator's systems.
 EXPIRY_REASON = "The message could not be processed in time"
 
 _WORKERS_PER_RETRY = 4
