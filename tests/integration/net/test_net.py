@@ -26,6 +26,7 @@ from mtaq.net.connect import READ_LIMIT, SourceUnusable, TcpStream, connect
 from mtaq.net.listeners import Listener, listen
 from mtaq.net.monitor import MonitorResponse, MonitorServer
 from mtaq.net.tls import client_context, server_context, tls_info
+from tests.support.ports import free_port
 from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.compiled
@@ -449,7 +450,7 @@ def test_listener_from_inherited_fd_keeps_address_and_accepts_connections() -> N
 
 
 def test_listen_on_port_in_use_names_address_and_closes_other_sockets() -> None:
-    [occupied] = listen(["127.0.0.2"], [0])
+    [occupied] = listen(["127.0.0.2"], [free_port()])
     with pytest.raises(OSError, match=rf"cannot listen on 127\.0\.0\.2:{occupied.port}: Address already in use"):
         listen(["127.0.0.1", "127.0.0.2"], [occupied.port])
     [free] = listen(["127.0.0.1"], [occupied.port])
