@@ -113,6 +113,8 @@ def bind(ips: Sequence[str], ports: Sequence[int], *, implicit_tls: bool = False
 
 
 def _bind_socket(ip: str, port: int) -> socket.socket:
+    # All workers share this socket. SO_REUSEPORT would cost more per message, and strand the clients in a dead
+    # worker's backlog.
     family = socket.AF_INET6 if ipaddress.ip_address(ip).version == 6 else socket.AF_INET
     try:
         sock = socket.socket(family, socket.SOCK_STREAM)

@@ -143,7 +143,11 @@ async def run_worker(role: str, fd: int) -> None:
 
 
 def tune_garbage_collector(role: str) -> None:
-    """Exclude startup objects from garbage collection, and raise its threshold above the objects of mail in flight."""
+    """Exclude startup objects from garbage collection, and raise its threshold above the objects of mail in flight.
+
+    Each collection would scan all of that mail. Delivery workers therefore collect rarely, and exceptions on the
+    delivery path must not leave reference cycles.
+    """
     gc.collect()
     gc.freeze()
     gc.set_threshold(*((100_000, 1, 5) if role == "deliver" else (10_000, 10, 10)))

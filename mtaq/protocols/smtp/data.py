@@ -3,6 +3,7 @@
 
 Only CRLF.CRLF ends DATA, even for trusted clients, and only its declared size ends a BDAT chunk. Oversized content is
 discarded as it arrives. The functions work on whole blocks rather than lines, and never raise.
+They search with Python's built-in methods: StringZilla would save 25 µs per 100 KB, but add 15 MB.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 
 A claim locks one byte of a file, at the offset given by the key's first 62 bits, and the kernel releases it if the
 process dies. A collision (about 1 in 10^12 at a million claims) only makes the second message wait.
+The kernel searches a file's locks one by one, so several files would save 3% of delivery CPU time with 1,000 messages
+in flight. They would also hide the claims from workers of an older release.
 
 There are also four lossy shared-memory tables, each named below by its file suffix. They survive a crash but not a
 power loss:
