@@ -71,7 +71,6 @@ def initialise(overlays: list[str], started_servers: set[str]) -> None:
     secrets_directory = Path(os.environ.get("SECRETS_DIRECTORY") or own_secrets)
     if secrets_directory == DOCKER / "secrets":
         secrets_directory = own_secrets
-    has_new_script = not started_servers and is_released_script(DOCKER / "consumer.py")
 
     if is_first_run or not LOCAL.exists():
         LOCAL.mkdir(exist_ok=True)
@@ -79,7 +78,7 @@ def initialise(overlays: list[str], started_servers: set[str]) -> None:
         give_to_operator(LOCAL)
     # Older releases don't list the directory in their .gitignore.
     create(LOCAL / ".gitignore", lambda path: path.write_text("*\n"))
-    create(LOCAL / "config", lambda path: copy_configuration(path, has_new_script=has_new_script))
+    create(LOCAL / "config", lambda path: copy_configuration(path, is_new_relay=not started_servers))
     create(Path(LOCAL_FILE), lambda path: path.write_text(render_compose_file(), encoding="utf-8"))
     if secrets_directory == own_secrets:
         if started_servers and not is_first_run and not own_secrets.exists():
@@ -147,8 +146,11 @@ def give_to_operator(path: Path) -> None:
         os.lchown(path, checkout.st_uid, checkout.st_gid)
 
 
-def copy_configuration(target: Path, *, has_new_script: bool) -> None:
-    """Copy the files that the containers have seen in ``/etc/mtaq`` so far."""
+def copy_configuration(target: Path, *, is_new_relay: bool) -> None:
+    """Copy the files that the containers have seen in ``/etc/mtaq`` so far.
+
+    Only a new relay gets the script and the settings that would keep an existing one from rolling back.
+    """
     for source in list_files(DOCKER):
         name = source.relative_to(DOCKER).as_posix()
         if not any(fnmatchcase(name, pattern) for pattern in NOT_CONFIGURATION):
@@ -157,9 +159,18 @@ def copy_configuration(target: Path, *, has_new_script: bool) -> None:
     for name in ("mtaq.conf", "consumer.py", "requirements.txt"):
         if (DOCKER / name).is_file() and re.search(rb"(?m)^<{7} ", (DOCKER / name).read_bytes()):
             sys.exit(f"init: {DOCKER / name} has a merge conflict; resolve it, and run this command again")
-    if has_new_script:
+    if is_new_relay and (configuration := target / "mtaq.conf").is_file() and not configuration.is_symlink():
+        configuration.write_bytes(enable_fast_checksum(configuration.read_bytes()))
+    if is_new_relay and is_released_script(DOCKER / "consumer.py"):
         (target / "consumer.py").unlink()
         shutil.copyfile(TEMPLATES / "consumer.py", target / "consumer.py")
+
+
+def enable_fast_checksum(configuration: bytes) -> bytes:
+    """Uncomment the supplied ``storage-checksum``, unless the operator has set that key."""
+    if re.search(rb"(?m)^[ \t]*storage-checksum", configuration):
+        return configuration
+    return configuration.replace(b"\n#storage-checksum: xxh3", b"\nstorage-checksum: xxh3")
 
 
 def list_files(directory: Path) -> Iterator[Path]:

@@ -29,6 +29,7 @@ from mtaq.model.identity import parse_id_time
 from mtaq.model.queue_message import QueueMessage, ScannedMessage
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.model.times import format_time, parse_time, to_unix_ms, utc_now
+from mtaq.storage.content.checksum import Checksum
 from mtaq.storage.content.store import MessageStore
 from mtaq.templating.render import list_attachment_keys
 
@@ -147,8 +148,8 @@ def restore_stored_content(message: ExportedMessage, store: MessageStore | None)
         content = message.stored.get(key.name)
         if content is None:
             store.backend.size(key.name)  # raises if the object is missing
-        elif key.sha256:
-            if hashlib.sha256(content).hexdigest() != key.sha256:
+        elif key.checksum:
+            if str(Checksum.for_key(key, content)) != key.checksum:
                 raise ContentLost(f"the exported content of {key.name} is corrupt")
             store.write(key.name, content)  # even if it exists: this restarts its retention period
         else:
@@ -188,7 +189,7 @@ def _list_referenced_keys(body: bytes, message_type: str) -> list[StoredKey]:
         with contextlib.suppress(ValueError):
             keys.append(parse_key(raw_key)._replace(header_bytes=0))
     # A result has no ``mime``, so a sender's own ``key`` property looks like a reference there.
-    return [key for key in keys if key.sha256 or message_type not in NON_MAIL_TYPES]
+    return [key for key in keys if key.checksum or message_type not in NON_MAIL_TYPES]
 
 
 def compute_fingerprint(publish_id: str, body: bytes) -> bytes:

@@ -322,8 +322,8 @@ class _DryRunStore:
     async def store_id(self) -> str:
         return "0" * 8
 
-    async def put(self, content: bytes, *, copies: int, name: str) -> StoredKey:
-        return StoredKey(name, copies, 0, len(content), "0" * 64)
+    async def put(self, content: bytes, *, copies: int, name: str, checksum: str) -> StoredKey:
+        return StoredKey(name, copies, 0, len(content), checksum)
 
 
 async def _store_large(contents: Sequence[_Content], settings: Settings, *, dry_run: bool = False) -> list[_Content]:

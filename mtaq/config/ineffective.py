@@ -21,7 +21,7 @@ _RABBITMQ_ONLY = (
 )
 _STORE_KEYS = (
     "storage-policy storage-threshold storage-total-threshold storage-ttl storage-queues storage-timeout "
-    "storage-reschedule storage-threads storage-max-size storage-reserve"
+    "storage-reschedule storage-threads storage-max-size storage-reserve storage-checksum"
 )
 
 

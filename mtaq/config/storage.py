@@ -27,8 +27,10 @@ from mtaq.config.values import (
 
 StorageKind = Literal["dir", "s3", "gs", "azure", "http"]
 StoragePolicy = Literal["all", "in", "out", "none"]
+ChecksumAlgorithm = Literal["sha256", "xxh3"]
 
 _parse_storage_policy: Callable[[str], StoragePolicy] = choice("all", "in", "out", "none")
+_parse_checksum_algorithm: Callable[[str], ChecksumAlgorithm] = choice("sha256", "xxh3")
 #: Levels of subdirectories, each named after two digits of the key. One level (256) handles millions of messages.
 DEFAULT_DEPTH = 1
 _BUCKET_PATTERN = r"[^/?#@]+"
@@ -222,6 +224,10 @@ class StorageOptions:
         optional(parse_byte_count_or_zero), "", example="2GB",
         doc="Free space that a directory store leaves on its disk for the queues. Messages over `storage-threshold` "
             "get `452` instead of using it. If empty, a quarter of the disk, but at most 1 GB.")
+    storage_checksum: ChecksumAlgorithm = option(
+        _parse_checksum_algorithm, "sha256", example="xxh3",
+        doc="The checksum that detects damage to newly stored content. `xxh3` needs far less CPU time than `sha256`, "
+            "but mtaq 0.3 and its client library cannot read such content. Stored content keeps its checksum.")
     storage_ttl: int = option(
         parse_whole_seconds, "604800", unit="seconds",
         doc="How long content is kept beyond `max-delivertime`. Content that a queued message refers to is kept "

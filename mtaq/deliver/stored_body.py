@@ -88,7 +88,7 @@ class BodyLoader:
                 break
             last_line = data[end + 2 :] if (end := data.rfind(b"\r\n")) >= 0 else data
         scan = _BodyScan(is_long, is_ascii, ends_with_crlf=not last_line)
-        if body.key is not None and body.key.sha256:  # a script may replace its own files
+        if body.key is not None and body.key.checksum:  # a script may replace its own files
             if len(self._scans) >= MAX_CACHED_SCANS:
                 self._scans.clear()
             self._scans[body.key] = scan

@@ -249,7 +249,7 @@ def _decode_other_content(properties: Mapping[str, Any]) -> bytes:
         if properties.get("mime-base64") is not None:
             return decode_content(properties)
         key = str(properties.get("key"))
-        # mtaq's keys end with the digest of the content, and start with a name that may be random.
+        # The name in a key may be random, so a SHA-256 digest stands in for it. XXH3 cannot: it can be made to collide.
         key = key[-64:] if re.fullmatch(r"[0-9a-f.]+\.[0-9a-f]{64}", key) else key
         return (get_stored_header(properties) or b"") + key.encode()
     except BadMessage:

@@ -216,7 +216,7 @@ def _get_original_content_properties(message: OutboxMessage) -> dict[str, Any]:
         return {"mime": template}
     if key is not None:
         # Inline the headers only if the key records where the body starts.
-        return stored_properties(message.content, str(key)) if key.sha256 and message.content else {"key": str(key)}
+        return stored_properties(message.content, str(key)) if key.checksum and message.content else {"key": str(key)}
     name, text = encode_content(message.content if template is None else template)
     return {name: text}
 

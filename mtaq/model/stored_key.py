@@ -1,8 +1,11 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Message store keys, which name an object and allow its integrity to be checked.
 
-The format is ``object.copies.header.size.sha256``. Any other key is a plain object name, from a script that writes to
-the store itself.
+The format is ``object.copies.header.size.checksum``. Any other key is a plain object name, from a script that writes
+to the store itself.
+
+The checksum is a hexadecimal SHA-256 digest, or ``xxh3-`` and an XXH3-128 one. A sender can make XXH3 collide, so it
+only detects damage: an object with such a key has a random name, and only the whole key identifies its content.
 """
 
 from __future__ import annotations
@@ -11,7 +14,11 @@ import re
 import secrets
 from typing import Final, NamedTuple
 
-_match_key: Final = re.compile(r"([0-9a-f]{32})\.([0-9]{1,9})\.([0-9]{1,15})\.([0-9]{1,15})\.([0-9a-f]{64})").fullmatch
+XXH3_PREFIX: Final = "xxh3-"
+
+_match_key: Final = re.compile(
+    r"([0-9a-f]{32})\.([0-9]{1,9})\.([0-9]{1,15})\.([0-9]{1,15})\.([0-9a-f]{64}|xxh3-[0-9a-f]{32})"
+).fullmatch
 #: Rejects path traversal and hidden files.
 _is_external_name: Final = re.compile(
     r"(?!.*(?:^|/)\.)[^/\\\x00-\x1f\x7f]{1,200}(?:/[^/\\\x00-\x1f\x7f]{1,200}){0,8}"
@@ -31,14 +38,14 @@ class StoredKey(NamedTuple):
         copies: Number of messages first published with the key, or 0. Only earlier releases read it.
         header_bytes: Length of the original headers at the start of the object, which are skipped when sending.
         size_bytes: The object size; ``None`` if unknown.
-        sha256: The object's hexadecimal digest; empty if unknown.
+        checksum: The checksum of the whole object; empty if unknown.
     """
 
     name: str
     copies: int = 0
     header_bytes: int = 0
     size_bytes: int | None = None
-    sha256: str = ""
+    checksum: str = ""
 
     @property
     def body_bytes(self) -> int:
@@ -46,15 +53,15 @@ class StoredKey(NamedTuple):
         return 0 if self.size_bytes is None else self.size_bytes - self.header_bytes
 
     def __str__(self) -> str:
-        if not self.sha256:
+        if not self.checksum:
             return self.name
-        return f"{self.name}.{self.copies}.{self.header_bytes}.{self.size_bytes}.{self.sha256}"
+        return f"{self.name}.{self.copies}.{self.header_bytes}.{self.size_bytes}.{self.checksum}"
 
 
 def new_object_name(store_id: str, digest: str | None = None) -> str:
     """Return a name for a new object in the message store.
 
-    The name is derived from the hexadecimal *digest* if one is given, and is random otherwise.
+    The name is derived from the hexadecimal SHA-256 *digest* if one is given, and is random otherwise.
     """
     return f"{(digest or secrets.token_hex())[:18]}{_NAME_TAG}{store_id}"
 
@@ -78,8 +85,8 @@ def parse_key(text: str) -> StoredKey:
     """
     match = _match_key(text)
     if match is not None:
-        name, copies, header_bytes, size_bytes, sha256 = match.groups()
-        return StoredKey(name, int(copies), int(header_bytes), int(size_bytes), sha256)
+        name, copies, header_bytes, size_bytes, checksum = match.groups()
+        return StoredKey(name, int(copies), int(header_bytes), int(size_bytes), checksum)
     if not _is_external_name(text):
         raise ValueError("expected the name of an object in the message store")
     key_bytes = text.encode()

@@ -89,8 +89,9 @@ async def _offload_attachment(attachment: Any, store: MessageStore) -> Any:
 
 async def _put(store: MessageStore, content: bytes) -> StoredKey:
     # Named after the content: a republished message stays identical, and recipients share one object.
-    name = new_object_name(await store.store_id(), hashlib.sha256(content).hexdigest())
-    return await store.put(content, copies=1, name=name)
+    # That takes SHA-256 whatever ``storage-checksum`` says, because a collision would replace other mail.
+    digest = hashlib.sha256(content).hexdigest()
+    return await store.put(content, copies=1, name=new_object_name(await store.store_id(), digest), checksum=digest)
 
 
 def store_content(properties: Mapping[str, Any], store: MessageStore) -> dict[str, Any]:

@@ -14,11 +14,12 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import ParamSpec, TypeVar
 
-from mtaq.config.storage import StorageAddress, StorageOptions
+from mtaq.config.storage import ChecksumAlgorithm, StorageAddress, StorageOptions
 from mtaq.model.errors import ContentLost, StoreError, StoreUnavailable
 from mtaq.model.message import StoredBody
 from mtaq.model.stored_key import StoredKey, get_origin_store_id, new_object_name
 from mtaq.protocols.mime.headers import MAX_HEADER_BYTES, body_start
+from mtaq.storage.content.checksum import Checksum
 from mtaq.storage.content.directory import DirectoryBackend
 from mtaq.storage.content.objects import StorageBackend, Upload
 from mtaq.storage.content.space import SpaceGuard
@@ -36,6 +37,7 @@ class MessageStore:
     Attributes:
         backend: The blocking storage backend.
         guard: Limits what ``put`` and ``open_writer`` accept. Scripts have none: their mail is already accepted.
+        algorithm: The checksum in the keys that ``put`` and ``open_writer`` issue. Reading accepts either.
     """
 
     def __init__(self, address: StorageAddress, *, timeout_s: float, threads: int) -> None:
@@ -56,6 +58,7 @@ class MessageStore:
 
             self.backend = BucketBackend(address, timeout_s=timeout_s)
         self.guard: SpaceGuard | None = None
+        self.algorithm: ChecksumAlgorithm = "sha256"
         self._timeout_s = timeout_s
         self._executor = ThreadPoolExecutor(threads, thread_name_prefix="store")
 
@@ -96,9 +99,11 @@ class MessageStore:
         return ContentWriter(self)
 
     async def put(
-        self, content: bytes, *, header_bytes: int = 0, copies: int = 0, name: str | None = None
+        self, content: bytes, *, header_bytes: int = 0, copies: int = 0, name: str | None = None, checksum: str = ""
     ) -> StoredKey:
         """Store *content* and return its key; see ``StoredKey`` for the arguments.
+
+        By default, the name is random and the checksum is computed.
 
         Raises:
             StoreUnavailable: The write failed.
@@ -111,7 +116,8 @@ class MessageStore:
             self.write(object_name, content, is_new=not name)
             if self.guard is not None:
                 self.guard.record(len(content))
-            return StoredKey(object_name, copies, header_bytes, len(content), hashlib.sha256(content).hexdigest())
+            content_checksum = checksum or str(Checksum(self.algorithm, content))
+            return StoredKey(object_name, copies, header_bytes, len(content), content_checksum)
 
         return await self.run(put)
 
@@ -144,7 +150,7 @@ class MessageStore:
     def body(self, key: StoredKey) -> StoredBody:
         """Return a handle for streaming a stored message body. The key must include the object's size."""
         assert key.size_bytes is not None
-        unverified = partial(self.stream, key._replace(sha256=""))
+        unverified = partial(self.stream, key._replace(checksum=""))
         return StoredBody(key.body_bytes, partial(self.iter_blocks, key), partial(self.stream, key), key, unverified)
 
     def iter_blocks(self, key: StoredKey) -> Iterator[bytes]:
@@ -153,19 +159,19 @@ class MessageStore:
         Raises:
             ContentLost: The object is missing or corrupt. This is raised before the last block is yielded.
         """
-        hasher, position, pending_block = hashlib.sha256(), 0, b""
+        checksum, position, pending_block = Checksum.for_key(key), 0, b""
         size_bytes = self.backend.size(key.name) if key.size_bytes is None else key.size_bytes
         while position < size_bytes:
             data = self._read(key.name, position, min(self.backend.block_bytes, size_bytes - position))
             if not data:
                 break
-            if key.sha256:
-                hasher.update(data)
+            if key.checksum:
+                checksum.update(data)
             if pending_block:
                 yield pending_block
             pending_block = data[max(key.header_bytes - position, 0) :]
             position += len(data)
-        if position != size_bytes or key.sha256 not in ("", hasher.hexdigest()):
+        if position != size_bytes or key.checksum not in ("", str(checksum)):
             raise ContentLost(f"{key.name} in the message store is corrupt (size or checksum mismatch)")
         if pending_block:
             yield pending_block
@@ -233,6 +239,7 @@ def open_message_store(options: StorageOptions) -> MessageStore | None:
         return None
     store = MessageStore(options.storage_address, timeout_s=options.storage_timeout, threads=options.storage_threads)
     store.guard = SpaceGuard(store.backend, options)
+    store.algorithm = options.storage_checksum
     return store
 
 
@@ -247,7 +254,7 @@ class ContentWriter:
         self.size_bytes = 0
         self._store = store
         self._name = ""
-        self._hasher = hashlib.sha256()
+        self._checksum = Checksum(store.algorithm)
         self._upload: Upload | None = None
 
     async def write(self, data: bytes) -> None:
@@ -269,7 +276,7 @@ class ContentWriter:
         upload = self._open()
         if self._store.guard is not None:
             self._store.guard.check(len(data), uploaded_bytes=self.size_bytes - len(data))
-        self._hasher.update(data)
+        self._checksum.update(data)
         upload.write(data)
 
     async def finish(self) -> StoredKey:
@@ -279,7 +286,7 @@ class ContentWriter:
             StoreUnavailable: The commit failed.
         """
         await self._store.run(self._commit)
-        return StoredKey(self._name, size_bytes=self.size_bytes, sha256=self._hasher.hexdigest())
+        return StoredKey(self._name, size_bytes=self.size_bytes, checksum=str(self._checksum))
 
     def _commit(self) -> None:
         self._open().commit()

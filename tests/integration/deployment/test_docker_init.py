@@ -155,7 +155,7 @@ def test_edited_setup_moves_over(checkout):
 
     assert "docker-compose.override.yml still mounts" in checkout.init()
 
-    assert all(checkout.read(f"local/config/{name}") == checkout.read(f"docker/{name}") for name in edits)
+    assert all(checkout.read(f"local/config/{name}").endswith(text) for name, text in edits.items())
     assert not (checkout.root / "local/config/private").exists()
     assert checkout.read(".env").startswith("# mine\n")
     project = checkout.project()
@@ -180,7 +180,20 @@ def test_existing_compose_files_stay_in_use_and_overrides_stay_last(checkout, se
     assert checkout.read(".env").count("COMPOSE_FILE") == 1
 
 
+@pytest.mark.parametrize(
+    ("has_started", "edit", "values"),
+    [(False, "", ["xxh3"]), (True, "", []), (False, "storage-checksum: sha256\n", ["sha256"])],
+)
+def test_only_a_new_relay_gets_the_checksum_that_older_releases_cannot_read(checkout, has_started, edit, values):
+    if has_started:
+        checkout.start_rabbitmq()
+    checkout.append("docker/mtaq.conf", edit)
+    checkout.init()
+    assert re.findall(r"(?m)^storage-checksum: (.*)", checkout.read("local/config/mtaq.conf")) == values
+
+
 def test_merge_conflict_stops_the_move_until_it_is_resolved(checkout):
+    checkout.start_rabbitmq()
     checkout.append("docker/mtaq.conf", "<<<<<<< Updated upstream\n=======\n>>>>>>> Stashed changes\n")
     assert "docker/mtaq.conf" in checkout.init(status=1)
     assert checkout.variables() == {}

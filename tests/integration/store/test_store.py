@@ -66,7 +66,7 @@ async def test_stored_content_is_read_back_byte_for_byte(store: MessageStore):
     for start in range(0, len(CONTENT), 999_983):
         await writer.write(CONTENT[start : start + 999_983])
     key = (await writer.finish())._replace(header_bytes=18)
-    assert key.sha256 == hashlib.sha256(CONTENT).hexdigest()
+    assert key.checksum == hashlib.sha256(CONTENT).hexdigest()
     assert await read(store, key) == CONTENT[18:]
     assert b"".join(store.body(key).blocks()) == CONTENT[18:]
 

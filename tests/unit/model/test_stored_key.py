@@ -7,8 +7,9 @@ import pytest
 from mtaq.model.stored_key import StoredKey, new_object_name, parse_key
 
 
-def test_message_store_key_round_trips():
-    key = StoredKey(new_object_name("0123abcd"), copies=3, header_bytes=400, size_bytes=10**9, sha256="ab" * 32)
+@pytest.mark.parametrize("checksum", ["ab" * 32, "xxh3-" + "ab" * 16])
+def test_message_store_key_round_trips(checksum: str):
+    key = StoredKey(new_object_name("0123abcd"), copies=3, header_bytes=400, size_bytes=10**9, checksum=checksum)
     assert parse_key(str(key)) == key
 
 
