@@ -17,7 +17,7 @@ _EXAMPLE_HEAD = f"""\
 # mtaq configuration. The default location is {DEFAULT_PATH}.
 #
 # Each line is `key: value`. A `#` at the start of a line or after whitespace starts a comment.
-# Every key is listed below with its default or an example value.
+# Every key is listed once, with its default or an example value. The ones that most relays need come first.
 # Run `mtaq config check` to validate this file. See docs/reference/configuration.md for details.
 # Keys marked @ can be overridden per port: `smtp-range@587: 10.0.0.0/8`.
 """
@@ -80,6 +80,23 @@ Keys marked *live* take effect without interrupting sessions; changes to other k
 If the new configuration is invalid, the old one stays in effect.
 """
 
+#: The example file opens with these. They are left out of their own sections, because a key may be set only once.
+COMMON_KEYS = (
+    "smtp-port",
+    "smtp-range",
+    "smtp-hostname",
+    "smtp-certificate",
+    "smtp-key",
+    "rabbitmq-address",
+    "rabbitmq-inbox",
+    "smarthost",
+    "smarthost-username",
+    "smarthost-password",
+    "smarthost-security",
+    "www-port",
+    "alert-url",
+)
+
 _TITLES = {
     "listen": "Listeners",
     "reception": "Inbound SMTP",
@@ -99,19 +116,26 @@ _TITLES = {
 
 def render_example() -> str:
     """Return the example file: every key that has an effect, commented out."""
-    return _EXAMPLE_HEAD + "".join(_render_example_section(name) for name in SECTIONS)
+    common = "".join(_render_example_option(OPTIONS[key]) for key in COMMON_KEYS)
+    sections = "".join(_render_example_section(name) for name in SECTIONS)
+    return f"{_EXAMPLE_HEAD}\n\n# ---- Common settings ----\n{common}{sections}"
 
 
 def _render_example_section(name: str) -> str:
     options = [option for option in SECTION_OPTIONS[name] if not option.obsolete]
-    return f"\n\n# ---- {_TITLES[name]} ----\n" + "".join(_render_example_option(option) for option in options)
+    text = f"\n\n# ---- {_TITLES[name]} ----\n"
+    if common_keys := ", ".join(option.key for option in options if option.key in COMMON_KEYS):
+        text += _wrap_comment(f"See the common settings above for {common_keys}.") + "\n"
+    return text + "".join(_render_example_option(option) for option in options if option.key not in COMMON_KEYS)
+
+
+def _wrap_comment(text: str) -> str:
+    return textwrap.fill(text, 100, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
 
 
 def _render_example_option(option: Option) -> str:
     per_port_marker = "@ " if option.per_port else ""
-    comment = textwrap.fill(
-        per_port_marker + option.doc.replace("`", ""), 100, initial_indent="# ", subsequent_indent="# "
-    )
+    comment = _wrap_comment(per_port_marker + option.doc.replace("`", ""))
     documented_default = (option.default_doc or option.default_text or "none").replace("`", "")
     default = f"# Default: {documented_default}.\n" if option.example or option.default_doc else ""
     value = option.example or (option.default if isinstance(option.default, str) else "")

@@ -6,13 +6,14 @@ import os
 import re
 
 from mtaq.config import load
-from mtaq.config.render import render_effective, render_example, render_reference
+from mtaq.config.render import COMMON_KEYS, render_effective, render_example, render_reference
 from mtaq.config.table import IGNORED_KEYS, OPTIONS
 
 
-def test_example_file_lists_every_effective_key():
+def test_example_file_lists_every_effective_key_once_with_common_keys_first():
     keys = re.findall(r"^#([a-z0-9-]+):", render_example(), re.MULTILINE)
-    assert keys == [row.key for row in OPTIONS.values() if not row.obsolete]
+    assert sorted(keys) == sorted(row.key for row in OPTIONS.values() if not row.obsolete)
+    assert tuple(keys[: len(COMMON_KEYS)]) == COMMON_KEYS
 
 
 def test_unedited_example_file_yields_defaults(tmp_path):
