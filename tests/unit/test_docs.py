@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted({*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")})
 GENERATED = {"cli.md", "configuration.md", "events.md", "message-json.md", "standards.md", "storage.md"}
 WRITTEN = [page for page in PAGES if page.name not in GENERATED]
-GUIDES = [page for page in WRITTEN if page.parent.name == "guide" or page.name == "README.md"]
+GUIDES = [page for page in WRITTEN if page.parent.name == "guide" or page.name in ("README.md", "tutorial.md")]
 DIRECTORIES = ("mtaq/", "scripts/", "tests/", "docs/", "docker/", "requirements/")
 KEY_WORDS = ("smtp", "rabbitmq", "delivery", "dns", "max", "retry", "smarthost", "metrics", "log", "application", "run",
              "data", "server", "validate")  # fmt: skip

@@ -5,33 +5,17 @@ from __future__ import annotations
 import re
 import smtplib
 import subprocess
-import sys
 import urllib.request
 from pathlib import Path
 
 from tests.support.instance import ROOT, wait_until
-
-#: Runs the script in a temporary directory, using the current virtual environment.
-START = """
-import sys
-from importlib.machinery import SourceFileLoader
-from pathlib import Path
-
-sys.path.insert(0, "scripts/dev")
-import bootstrap
-bootstrap.ensure_venv = bootstrap.reexec = lambda *_: None
-bootstrap.PYTHON = Path(sys.executable)
-quickstart = SourceFileLoader("quickstart", "scripts/quickstart").load_module()
-quickstart.RUN_DIRECTORY = Path(sys.argv[1])
-del sys.argv[1]
-sys.exit(quickstart.main())
-"""
+from tests.support.quickstart import quickstart_command
 
 
 def test_quickstart_prints_working_console_url_and_reloads_the_script_that_it_names(tmp_path: Path) -> None:
     output_path = tmp_path / "said"
     with output_path.open("wb") as output:
-        process = subprocess.Popen([sys.executable, "-c", START, str(tmp_path / "run")], cwd=ROOT, stdout=output)
+        process = subprocess.Popen(quickstart_command(tmp_path / "run"), cwd=ROOT, stdout=output)
     try:
         url = wait_until(lambda: re.search(r"http://127\.0\.0\.1:\d+", output_path.read_text()), "the address")[0]
 
@@ -56,7 +40,7 @@ def test_quickstart_prints_working_console_url_and_reloads_the_script_that_it_na
 
 
 def run_quickstart(directory: Path, option: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-c", START, str(directory), option]
+    command = [*quickstart_command(directory), option]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     print(result.stdout, result.stderr)  # shown if the test fails
     return result
