@@ -370,9 +370,11 @@ def test_unsubscribe_port_serves_no_other_paths_and_rate_limits_token_guessing(o
         assert client.recv(100).startswith(b"HTTP/1.1 400")
 
 
-def test_guide_forwarding_script_sends_mail_with_feedback_return_path(operator):
+def test_guide_forwarding_script_sends_mail_with_feedback_return_path(operator, tmp_path):
     operator.post("local-addresses", pattern="info@example.org")
-    script = blocks(section("feedback.md", "Forwarding mail"), "python")[0]
+    script = tmp_path / "forward.py"
+    script.write_text(blocks(section("feedback.md", "Forwarding mail"), "python")[0])
+    command = [sys.executable, "-m", "mtaq", "script", str(script), "--queue", "local"]
     environment = {"MTAQ_RABBITMQ_ADDRESS": operator.console_stack.address}
 
     def is_accepted():
@@ -381,7 +383,7 @@ def test_guide_forwarding_script_sends_mail_with_feedback_return_path(operator):
             report_to(operator.console_stack.relay, "info@example.org", content, sender="eve@example.net")
             return True
 
-    with subprocess.Popen([sys.executable, "-c", script], cwd=ROOT, env=environment) as process:
+    with subprocess.Popen(command, cwd=ROOT, env=environment) as process:
         try:
             wait_until(is_accepted, "the address to be local")
             wait_until(lambda: operator.console_stack.arrived("ann@example.com"), "mail")
