@@ -119,16 +119,21 @@ def test_web_application_recipe_posts_local_mail_and_rejects_other_domains(tmp_p
     class Service(http.server.BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             posted.append((self.path, self.rfile.read(int(self.headers["Content-Length"]))))
-            self.send_response(503 if len(posted) == 1 else 200)  # fail the first request
+            self.send_response(302 if len(posted) == 1 else 200)  # a redirect must not count as success
+            self.send_header("Location", "/login")
+            self.end_headers()
+
+        def do_GET(self) -> None:
+            self.send_response(200)
             self.end_headers()
 
     with http.server.HTTPServer(("127.0.0.1", 0), Service) as server, RecipeRelay(tmp_path, title) as recipe:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         recipe.run(blocks(title, "sh")[0])
         (script,) = blocks(title, "python")
-        script = script.replace("127.0.0.1:8000", f"127.0.0.1:{server.server_port}")
-        consumer = subprocess.Popen([sys.executable, "-c", script],
-                                    env=os.environ | {"MTAQ_RABBITMQ_ADDRESS": recipe.address})  # fmt: skip
+        (tmp_path / "to_web.py").write_text(script.replace("127.0.0.1:8000", f"127.0.0.1:{server.server_port}"))
+        _, *arguments = blocks(title, "sh")[1].replace("/etc/mtaq", str(tmp_path)).split()
+        consumer = subprocess.Popen([tmp_path / "bin" / "mtaq", *arguments], cwd=ROOT)
         try:
             wait_until(lambda: is_accepted(recipe.port, "orders@app.example.com"), "the local address to be known")
             assert not is_accepted(recipe.port, "orders@example.net")
