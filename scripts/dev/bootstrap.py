@@ -68,6 +68,7 @@ TEST_PACKAGES = {
     "man-db": ["man"],
     "zsh": ["zsh"],
     "fish": ["fish"],
+    "valgrind": ["valgrind"],
     "gcc": ["gcc"],
     "python3-dev": [f"{sysconfig.get_path('include')}/Python.h"],
 }

@@ -7,21 +7,27 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby
 from pathlib import Path
 from statistics import median
 
 from tests.benchmarks import plan
-from tests.benchmarks.load import Case
+from tests.benchmarks.instructions import PROCESSES, Count, choose_counter, count_instructions
+from tests.benchmarks.load import OFFICE_MIX, Case
 from tests.benchmarks.measure import Measurement, Server
 from tests.benchmarks.peers import PeerFailed
 from tests.benchmarks.report import group_by_server
+from tests.support.rabbitmq import RabbitNode
 
-HEADING = """\
-| work | peer | peer | mtaq | ratio (rounds) | CPU time: peer | mtaq |
+_TIME_HEADING = """\
+| work | peer | peer | mtaq | ratio (rounds) | CPU µs: peer | mtaq | broker, script, SMTP server, delivery |
+|---|---|---|---|---|---|---|---|"""
+_INSTRUCTIONS_HEADING = """\
+| work | server | script | SMTP server | delivery | total | relative to the baseline |
 |---|---|---|---|---|---|---|"""
 
 #: The number of messages that the latency row sends, one at a time.
@@ -32,13 +38,57 @@ _IDLE_S = 0.05
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A row of the table. Consecutive rows with the same ``what`` and ``variant`` share their servers."""
+    """A row of the table. Consecutive rows with the same ``what`` and ``variant`` share their servers.
+
+    Attributes:
+        size_kb: The size of each message, or ``None`` for the office mix.
+        counted_messages: The number of messages whose instructions are counted, or 0 if the row only measures time.
+    """
 
     what: str
     title: str
-    size_kb: int = 10
+    size_kb: int | None = 10
+    recipients: int = 1
     reuse: bool = True
     variant: plan.Variant = plan.PLAIN
+    counted_messages: int = 200
+
+    def __str__(self) -> str:
+        size = "" if self.size_kb is None else f", {self.size_kb} KB"
+        return f"{self.title}{size}{'' if self.reuse else ', new connections'}"
+
+    def to_case(self, sessions: int) -> Case:
+        """Return the row's load."""
+        size_bytes, is_mix = (self.size_kb or 0) * 1024, self.size_kb is None
+        return Case(size_bytes, self.reuse, sessions, None, self.recipients, self.variant.production, is_mix)
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """What to compare.
+
+    Attributes:
+        rows: Keys of ``ROWS``.
+        messages: The number per load, or ``None`` to choose one for each row.
+        script: The name of the consumer script, for the rows that have one.
+        baseline: The directory with the ``mtaq`` package of another version.
+        node: A running RabbitMQ node to use instead of a private one.
+    """
+
+    rows: Collection[str]
+    sessions: int
+    messages: int | None
+    script: str
+    baseline: Path | None
+    node: RabbitNode | None
+
+    def select_rows(self) -> dict[str, Row]:
+        """Return the selected rows by name, with the selected script."""
+        return {
+            name: replace(row, variant=replace(row.variant, script=row.variant.script and self.script))
+            for name, row in ROWS.items()
+            if name in self.rows
+        }
 
 
 _SERVERS = {
@@ -46,7 +96,8 @@ _SERVERS = {
     "relay": ("postfix", "baseline", "mtaq"),
     "cluster": ("mtaq", "mtaq-postgresql"),
 }
-_SCRIPT = plan.Variant(script=True)
+_SCRIPT = plan.Variant(script="header")
+_PYTHON_SINK = replace(_SCRIPT, python_sink=True)
 
 #: The rows, by the names that ``--rows`` selects.
 ROWS = {
@@ -54,36 +105,34 @@ ROWS = {
     "relay": Row("relay", "relay without a script"),
     "script": Row("relay", "relay", variant=_SCRIPT),
     "script-new": Row("relay", "relay", reuse=False, variant=_SCRIPT),
-    "script-100k": Row("relay", "relay", 100, variant=_SCRIPT),
-    "latency": Row("relay", "one message alone", variant=_SCRIPT),
-    "script-2m": Row("relay", "relay", 2048, variant=plan.Variant(script=True, large=True)),
-    "recipients-5": Row("relay", "5 recipients", 30, variant=plan.Variant(script=True, recipients=5)),
-    "recipients-20": Row("relay", "20 recipients", 100, variant=plan.Variant(script=True, recipients=20)),
-    "production": Row("relay", "STARTTLS and DKIM", variant=plan.Variant(script=True, production=True)),
-    "embedded": Row("relay", "embedded queue", variant=plan.Variant(script=True, embedded=True)),
-    "cluster": Row("cluster", "relay with PostgreSQL"),
+    "script-100k": Row("relay", "relay", 100, variant=_SCRIPT, counted_messages=100),
+    "latency": Row("relay", "one message alone", variant=_SCRIPT, counted_messages=0),
+    "mix": Row("relay", "office mix", None, variant=_PYTHON_SINK, counted_messages=len(OFFICE_MIX)),
+    "script-2m": Row("relay", "relay", 2048, variant=_PYTHON_SINK, counted_messages=20),
+    "recipients-5": Row("relay", "5 recipients", 30, 5, variant=_PYTHON_SINK, counted_messages=60),
+    "recipients-20": Row("relay", "20 recipients", 100, 20, variant=_PYTHON_SINK, counted_messages=20),
+    "production": Row("relay", "STARTTLS and DKIM", variant=replace(_SCRIPT, production=True)),
+    "embedded": Row("relay", "embedded queue", variant=replace(_SCRIPT, embedded=True)),
+    "cluster": Row("cluster", "relay with PostgreSQL", counted_messages=0),
 }
 
 
-def run_comparison(
-    names: Collection[str],
-    *,
-    sessions: int,
-    rounds: int,
-    messages: int | None,
-    load_s: float,
-    baseline: Path | None,
-    print_line: Callable[[str], None],
+def compare_time(
+    comparison: Comparison, *, rounds: int, load_s: float, print_line: Callable[[str], None]
 ) -> Iterator[tuple[str, Measurement]]:
-    """Measure the rows in *names*, print the table, and yield each measurement with the name of its row.
+    """Measure rates and CPU time, print the table, and yield each measurement with the name of its row.
 
     Raises:
         LoadFailed: A message was not accepted.
         PeerFailed: A server did not start, or lost messages.
     """
-    rows = [(name, row) for name, row in ROWS.items() if name in names]
-    for (what, variant), group in groupby(rows, lambda item: (item[1].what, item[1].variant)):
-        with plan.running(what, _SERVERS[what], sessions=sessions, variant=variant, baseline=baseline) as running:
+    print_line(_TIME_HEADING)
+    sessions, messages = comparison.sessions, comparison.messages
+    for (what, variant), group in _group_by_servers(comparison.select_rows()):
+        with plan.running(
+            what, _SERVERS[what], sessions=sessions, variant=variant, baseline=comparison.baseline,
+            shared_node=comparison.node,
+        ) as running:  # fmt: skip
             for name, row in group:
                 if name == "latency":
                     for line in _measure_latency(
@@ -91,15 +140,68 @@ def run_comparison(
                     ):
                         print_line(line)
                     continue
-                case = Case(row.size_kb * 1024, row.reuse, sessions, None, variant.recipients, variant.production)
+                case = row.to_case(sessions)
                 measurements = list(
                     plan.measure_alternately(running.servers, case, rounds=rounds, messages=messages, load_s=load_s)
                 )
-                for line in _format_rows(row.title, measurements, case):
+                for line in _format_rows(str(row), measurements, case):
                     print_line(line)
                 if what == "cluster":
                     print_line(_format_database_overhead(*group_by_server(measurements, case).values()))
                 yield from ((name, measurement) for measurement in measurements)
+
+
+def compare_instructions(
+    comparison: Comparison, *, profiles: Path, print_line: Callable[[str], None]
+) -> Iterator[tuple[str, Count]]:
+    """Count instructions, print the table, and yield each count with the name of its row.
+
+    callgrind's profiles are saved in the directory *profiles*.
+
+    Raises:
+        LoadFailed: A message was not accepted.
+        PeerFailed: A server did not start or lost messages, or no tool can count instructions.
+    """
+    # One sink for all rows lets them share their servers, which are slow to start under valgrind.
+    rows = {
+        name: replace(row, variant=replace(row.variant, python_sink=True))
+        for name, row in comparison.select_rows().items()
+        if row.counted_messages
+    }
+    with tempfile.TemporaryDirectory(prefix="mtaq-counter-") as directory:
+        counter = choose_counter(Path(directory))
+        print_line(f"Thousands of instructions per message, counted by {counter.name}:\n\n{_INSTRUCTIONS_HEADING}")
+        for (what, variant), group in _group_by_servers(rows):
+            with plan.running(
+                what, ("baseline", "mtaq"), sessions=comparison.sessions, variant=variant,
+                baseline=comparison.baseline, python=counter.python, shared_node=comparison.node,
+            ) as running:  # fmt: skip
+                for name, row in group:
+                    case, messages = row.to_case(comparison.sessions), comparison.messages or row.counted_messages
+                    baseline = None
+                    for server in running.servers:
+                        count = count_instructions(server, case, messages, counter, profiles / name)
+                        print_line(_format_count(str(row), count, baseline))
+                        baseline = count
+                        yield name, count
+
+
+def _group_by_servers(rows: dict[str, Row]) -> Iterator[tuple[tuple[str, plan.Variant], Iterator[tuple[str, Row]]]]:
+    return groupby(rows.items(), lambda item: (item[1].what, item[1].variant))
+
+
+def _format_count(what: str, count: Count, baseline: Count | None) -> str:
+    total = sum(count.instructions.values())
+    cells = [f"{count.instructions[name] / 1000:,.0f}" if name in count.instructions else "" for name in PROCESSES]
+    ratio = f"{total / sum(baseline.instructions.values()):.3f}" if baseline else ""
+    return f"| {what} | {count.server} | {' | '.join(cells)} | {total / 1000:,.0f} | {ratio} |"
+
+
+def _format_cpu_by_process(runs: Sequence[Measurement]) -> str:
+    return ", ".join(
+        f"{median(run.cpu_us[name] for run in runs):.0f}" if name in runs[0].cpu_us else "-"
+        for name in ("rabbitmq", *PROCESSES)
+    )
 
 
 def _format_rows(what: str, measurements: Sequence[Measurement], case: Case) -> Iterator[str]:
@@ -111,11 +213,13 @@ def _format_rows(what: str, measurements: Sequence[Measurement], case: Case) -> 
         ratios = [mine.per_s / theirs.per_s for mine, theirs in zip(own, runs, strict=True)]
         rates = [median(run.per_s for run in side) for side in (runs, own)]
         cpu = [median(sum(run.cpu_us.values()) for run in side) for side in (runs, own)]
-        connections = "reused" if case.reuse else "new"
+        by_process = _format_cpu_by_process(own)
+        if name == "baseline":
+            by_process += f" (baseline: {_format_cpu_by_process(runs)})"
         yield (
-            f"| {what}, {case.size_bytes // 1024} KB, {connections} connections | {name} | {rates[0]:,.0f}/s "
-            f"| {rates[1]:,.0f}/s | {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}) "
-            f"| {cpu[0]:,.0f} µs | {cpu[1]:,.0f} µs |"
+            f"| {what} | {name} | {rates[0]:,.0f}/s | {rates[1]:,.0f}/s "
+            f"| {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}) "
+            f"| {cpu[0]:,.0f} | {cpu[1]:,.0f} | {by_process} |"
         )
 
 
@@ -151,7 +255,7 @@ def _measure_latency(servers: Sequence[Server], *, messages: int) -> Iterator[st
             durations_s[server.name].append(_time_one_message_s(server))
     *peers, (_, own_ms) = [(name, median(values) * 1000) for name, values in durations_s.items()]
     for name, peer_ms in peers:
-        yield f"| one message alone | {name} | {peer_ms:.1f} ms | {own_ms:.1f} ms | {own_ms / peer_ms:.2f} | | |"
+        yield f"| one message alone | {name} | {peer_ms:.1f} ms | {own_ms:.1f} ms | {own_ms / peer_ms:.2f} | | | |"
 
 
 def _time_one_message_s(server: Server) -> float:

@@ -1,18 +1,30 @@
-"""The load generator, Postfix's ``smtp-source``, which is the same for every server."""
+"""The load generator, which is the same for every server: Postfix's ``smtp-source``, or else ``source.py``."""
 
 from __future__ import annotations
 
+import json
 import os
+import random
 import subprocess
 import sys
 import tempfile
 import time
 from dataclasses import dataclass
+from itertools import cycle, islice
 from pathlib import Path
 
 from tests.support.programs import program_path
 
 PROGRAM = program_path("smtp-source")
+
+#: An assumed mix of office mail: the number of messages, their size in KB, and their recipients.
+_OFFICE_MAIL = (
+    (270, 8, 1), (30, 8, 3), (110, 40, 1), (17, 40, 5), (3, 40, 20), (45, 150, 1), (18, 800, 2), (6, 3 * 1024, 1),
+    (1, 9 * 1024, 1),
+)  # fmt: skip
+#: The size in bytes and the recipients of each message, in an order that is the same in every run.
+OFFICE_MIX = [(size_kb * 1024, recipients) for count, size_kb, recipients in _OFFICE_MAIL for _ in range(count)]
+random.Random(0).shuffle(OFFICE_MIX)
 
 
 class LoadFailed(Exception):
@@ -29,7 +41,8 @@ class Case:
         sessions: The number of concurrent sessions.
         file: The message to send, or ``None`` to have smtp-source generate one.
         recipients: The number of recipients per message.
-        starttls: Whether to use STARTTLS, and therefore ``tls_source`` in place of smtp-source.
+        starttls: Whether to use STARTTLS, and therefore ``source.py``.
+        is_mix: Whether ``source.py`` repeats ``OFFICE_MIX``, whatever *size_bytes* and *recipients* are.
     """
 
     size_bytes: int
@@ -38,10 +51,20 @@ class Case:
     file: Path | None = None
     recipients: int = 1
     starttls: bool = False
+    is_mix: bool = False
+
+    def list_messages(self, messages: int) -> list[tuple[int, int]]:
+        """Return the size in bytes and the number of recipients for each of the first *messages* messages."""
+        return list(islice(cycle(OFFICE_MIX if self.is_mix else [(self.size_bytes, self.recipients)]), messages))
+
+    def count_recipients(self, messages: int) -> int:
+        """Return the number of recipients of the first *messages* messages."""
+        return sum(recipients for _, recipients in self.list_messages(messages))
 
     def __str__(self) -> str:
         connections = "reused connections" if self.reuse else "new connections"
-        return f"{self.size_bytes / 1024:g} KB, {self.sessions} sessions, {connections}"
+        mail = "office mix" if self.is_mix else f"{self.size_bytes / 1024:g} KB"
+        return f"{mail}, {self.sessions} sessions, {connections}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,10 +95,13 @@ def send(port: int, case: Case, messages: int) -> Sent:
     command += ["-f", "sender@load.test", "-t", "recipient@destination.test", "-M", "load.test"]
     command += ["-d"] if case.reuse else []
     command += ["-r", str(case.recipients)] if case.recipients > 1 else []
-    if case.starttls:
-        source = str(Path(__file__).with_name("tls_source.py"))
-        command = [sys.executable, "-IS", source, *map(str, (case.sessions, messages, case.size_bytes))]
-    with tempfile.TemporaryFile() as output:
+    with tempfile.TemporaryFile() as output, tempfile.NamedTemporaryFile("w") as load:
+        if case.starttls or case.is_mix:
+            json.dump(
+                {"sessions": case.sessions, "starttls": case.starttls, "messages": case.list_messages(messages)}, load
+            )
+            load.flush()
+            command = [sys.executable, "-IS", str(Path(__file__).with_name("source.py")), load.name]
         began = time.monotonic()
         process = subprocess.Popen([*command, f"127.0.0.1:{port}"], stdout=output, stderr=output)
         try:

@@ -30,7 +30,7 @@ class Server(Protocol):
         """Start counting messages for a new load."""
 
     def wait_done(self, messages: int) -> float:
-        """Wait until *messages* messages have arrived, and return the monotonic time of the last arrival."""
+        """Wait until *messages* messages have arrived, one per recipient, and return the last one's monotonic time."""
 
     def collect(self) -> int:
         """Return the number of messages since ``begin``, and clean up for the next load."""
@@ -41,7 +41,7 @@ class Measurement:
     """The result of one load on one server.
 
     Attributes:
-        arrived: The final message count, which exceeds *messages* if there were duplicates.
+        arrived: *messages*, plus any duplicate deliveries.
         seconds: The time from the first connection to the last 250 (intake) or the last arrival at the sink (relay).
         cpu_us: Each process group's CPU time per message during that time.
         cpu_after_us: The same for the time from then until all groups were idle.
@@ -73,18 +73,19 @@ def measure(server: Server, case: Case, messages: int) -> Measurement:
     Raises:
         LoadFailed: A message was not accepted.
     """
+    recipients = case.count_recipients(messages)
     server.begin()
     groups = server.groups()
     reset_peaks(groups.values())
     machine, before = machine_time(), _cpu_by_group(groups)
     sent = send(server.port, case, messages)
-    finished_at = server.wait_done(messages)
+    finished_at = server.wait_done(recipients)
     used, machine_after = _cpu_by_group(groups), machine_time()
     seconds = max(finished_at, sent.began + sent.seconds) - sent.began
     peaks = {name: peak_bytes(group) for name, group in groups.items()}
     wait_rest(groups)
     used_when_idle = _cpu_by_group(groups)
-    arrived = server.collect()
+    arrived = messages + server.collect() - recipients
     os.sync()  # one server's dirty pages must not slow down the next
     wait_rest(groups)
     cpu = {name: used[name] - before[name] for name in groups} | {"smtp-source": sent.cpu_s}

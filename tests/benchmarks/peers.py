@@ -153,13 +153,13 @@ class SmtpSink:
 
 
 class RecipientSink(SmtpSink):
-    """``recipient_sink.py``, which counts a message once all its *recipients* have arrived.
+    """``recipient_sink.py``, which counts each recipient as a message.
 
     With *certificate*, a PEM file that includes the key, it accepts only signed mail, after STARTTLS.
     """
 
-    def __init__(self, directory: Path, *, recipients: int, certificate: Path | None) -> None:
-        self._arguments = [str(recipients), *([str(certificate)] if certificate else [])]
+    def __init__(self, directory: Path, *, certificate: Path | None) -> None:
+        self._arguments = [str(certificate)] if certificate else []
         super().__init__(directory, sessions=0)
 
     def _spawn(self, *options: str) -> subprocess.Popen[bytes]:

@@ -14,11 +14,11 @@ from pathlib import Path
 from tests.benchmarks.bare import BareIntake
 from tests.benchmarks.checks import MtaqChecks, write_signed_message, zones
 from tests.benchmarks.haraka import HarakaIntake
-from tests.benchmarks.load import Case, send
+from tests.benchmarks.load import OFFICE_MIX, Case, send
 from tests.benchmarks.measure import Measurement, Server, measure
 from tests.benchmarks.peers import RecipientSink, SmtpSink
 from tests.benchmarks.postfix import PostfixDiscard, PostfixHold, PostfixRelay, can_run_postfix
-from tests.benchmarks.relay import Mtaq, MtaqIntake, MtaqRelay, MtaqScript, MtaqShared
+from tests.benchmarks.relay import Build, Mtaq, MtaqIntake, MtaqRelay, MtaqScript, MtaqShared
 from tests.benchmarks.signing import PostfixSigning, generate_signing_key
 from tests.support.dns_thread import running_dns
 from tests.support.postgresql import running_server
@@ -60,18 +60,16 @@ class Variant:
     """How a relay benchmark differs from the plain one.
 
     Attributes:
-        script: mtaq passes all mail through a consumer script, and has a results queue and a message store.
+        script: The name of a consumer script that mtaq passes all mail through, with the supplied settings.
         embedded: mtaq uses the embedded queue.
         production: Both relays use STARTTLS on both sides, and sign with DKIM.
-        large: The messages are so large that smtp-sink, which reads byte by byte, would be the bottleneck.
-        recipients: Per message.
+        python_sink: Replace smtp-sink, which cannot count recipients, and is too slow for large messages.
     """
 
-    script: bool = False
+    script: str | None = None
     embedded: bool = False
     production: bool = False
-    large: bool = False
-    recipients: int = 1
+    python_sink: bool = False
 
 
 PLAIN = Variant()
@@ -79,9 +77,19 @@ PLAIN = Variant()
 
 @contextlib.contextmanager
 def running(
-    what: str, names: Sequence[str], *, sessions: int, variant: Variant = PLAIN, baseline: Path | None = None
+    what: str,
+    names: Sequence[str],
+    *,
+    sessions: int,
+    variant: Variant = PLAIN,
+    baseline: Path | None = None,
+    python: str = sys.executable,
+    shared_node: RabbitNode | None = None,
 ) -> Iterator[Running]:
-    """Start the servers in *names* that belong to the benchmark *what*. Stop them and delete their files on exit."""
+    """Start the servers in *names* that belong to the benchmark *what*. Stop them and delete their files on exit.
+
+    *baseline* and *python* are as in ``Build``. Without a *shared_node*, a private RabbitMQ node is started.
+    """
     names = [name for name in SERVERS[what] if name in names and (baseline or name != "baseline")]
     with contextlib.ExitStack() as stack:
         directory = Path(
@@ -90,8 +98,8 @@ def running(
         directory.chmod(0o711)  # the Postfix user must be able to traverse it
         certificate = _create_certificate(directory) if variant.production else None
         sink: SmtpSink
-        if variant.production or variant.large or variant.recipients > 1:
-            sink = RecipientSink(directory, recipients=variant.recipients, certificate=certificate)
+        if variant.production or variant.python_sink:
+            sink = RecipientSink(directory, certificate=certificate)
         else:
             sink = SmtpSink(directory, sessions=sessions)
         stack.callback(sink.stop)
@@ -107,16 +115,17 @@ def running(
             if name == "smtp-sink" or name in peers:
                 continue
             if node is None and not variant.embedded:
-                node = stack.enter_context(running_node(directory / "rabbitmq"))
+                node = shared_node or stack.enter_context(running_node(directory / "rabbitmq"))
             own_directory = directory / name
             own_directory.mkdir()
-            vhost = node if node is None or name == names[-1] else stack.enter_context(node.temporary_vhost())
-            checkout = baseline if name == "baseline" else None
+            has_own_node = shared_node is None and name == names[-1]
+            vhost = node if node is None or has_own_node else stack.enter_context(node.temporary_vhost())
+            build = Build(baseline if name == "baseline" else None, python)
             if what == "relay":
-                server = _create_relay(own_directory, vhost, sink, variant, certificate, checkout)
+                server = _create_relay(own_directory, vhost, sink, variant, certificate, build)
             else:
                 assert vhost is not None
-                server = _create_server(stack, what, name, own_directory, vhost, sink, checkout)
+                server = _create_server(stack, what, name, own_directory, vhost, sink, build)
             stack.callback(server.stop)
             server.start()
             servers.append(server)
@@ -163,10 +172,11 @@ def _create_relay(
     sink: SmtpSink,
     variant: Variant,
     certificate: Path | None,
-    baseline: Path | None,
+    build: Build,
 ) -> Mtaq:
     options = {} if certificate is None else {"smtp_certificate": certificate, "smtp_key": certificate}
-    relay = (MtaqScript if variant.script else MtaqRelay)(directory, node, sink=sink, baseline=baseline, **options)
+    relay_class = partial(MtaqScript, script=variant.script) if variant.script else MtaqRelay
+    relay = relay_class(directory, node, sink=sink, build=build, **options)
     if variant.production:
         generate_signing_key(relay)
     return relay
@@ -179,7 +189,7 @@ def _create_server(
     directory: Path,
     node: RabbitNode,
     sink: SmtpSink,
-    baseline: Path | None,
+    build: Build,
 ) -> HarakaIntake | BareIntake | Mtaq:
     """Create a server of any benchmark other than ``relay``."""
     if name == "mtaq-checks":
@@ -198,7 +208,7 @@ def _create_server(
         return (HarakaIntake if name == "haraka" else BareIntake)(directory, node)
     if what == "checks":
         return MtaqIntake(directory, node, smtp_threads=1)
-    return MtaqIntake(directory, node, baseline=baseline)
+    return MtaqIntake(directory, node, build=build)
 
 
 def measure_alternately(
@@ -228,4 +238,6 @@ def measure_alternately(
 def _calibrate_message_count(server: Server, case: Case, load_s: float) -> int:
     rate = measure(server, case, _FIRST_MESSAGES).per_s
     rate = measure(server, case, max(_FIRST_MESSAGES, int(rate * _TRIAL_S))).per_s
+    if case.is_mix:  # only whole mixes have the right proportions
+        return max(1, round(rate * load_s / len(OFFICE_MIX))) * len(OFFICE_MIX)
     return max(_FIRST_MESSAGES, int(rate * load_s))

@@ -1,6 +1,6 @@
-"""A sink that counts recipients and can require STARTTLS: ``recipient_sink.py PORT RECIPIENTS [CERTIFICATE]``.
+"""A sink that counts recipients and can require STARTTLS: ``recipient_sink.py PORT [CERTIFICATE]``.
 
-It prints smtp-sink's counter, in which a message is *RECIPIENTS* recipients, in however many transactions they came.
+It prints smtp-sink's counter, but counts each recipient as a message, however the relay groups them in transactions.
 With a certificate, it rejects mail that has no DKIM signature.
 """
 
@@ -15,8 +15,7 @@ import threading
 
 
 class _Sink:
-    def __init__(self, recipients_per_message: int, tls: ssl.SSLContext | None) -> None:
-        self._recipients_per_message = recipients_per_message
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
         self._tls = tls
         self._recipients = 0
         self._lock = threading.Lock()
@@ -62,7 +61,7 @@ class _Sink:
             return tail[end + 5 :]
         with self._lock:
             self._recipients += recipients
-            os.write(1, b"mesg=%d\r" % (self._recipients // self._recipients_per_message))
+            os.write(1, b"mesg=%d\r" % self._recipients)
         connection.sendall(b"250 2.0.0 Ok\r\n")
         return tail[end + 5 :]
 
@@ -80,10 +79,10 @@ def _reply(command: bytes, needs_tls: bool) -> bytes:
 def main() -> None:
     """Serve each connection in a thread, until killed."""
     tls = None
-    if sys.argv[3:]:
+    if sys.argv[2:]:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        tls.load_cert_chain(sys.argv[3])
-    sink = _Sink(int(sys.argv[2]), tls)
+        tls.load_cert_chain(sys.argv[2])
+    sink = _Sink(tls)
     with socket.create_server(("127.0.0.1", int(sys.argv[1])), backlog=1000) as listener:
         while True:
             threading.Thread(target=sink.serve, args=(listener.accept()[0],), daemon=True).start()

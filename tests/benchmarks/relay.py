@@ -1,4 +1,4 @@
-"""The mtaq configurations under test: ``mtaq receive`` or ``mtaq run`` with default settings, on a private broker.
+"""The mtaq configurations under test: ``mtaq receive`` or ``mtaq run`` on a private broker.
 
 mtaq replies 250 once the quorum queue has confirmed the message, and logs to a file at the default level.
 """
@@ -10,6 +10,7 @@ import os
 import re
 import subprocess
 import sys
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,27 @@ from tests.support.rabbitmq import RabbitNode
 
 _QUEUE = "mail"
 
+#: Runs ``-m mtaq ARGUMENTS``, and makes the supervisor start its workers with another interpreter.
+_WITH_WORKER_PYTHON = (
+    "import runpy, sys; sys.executable = {!r}; del sys.argv[1:3]; runpy.run_module('mtaq', run_name='__main__')"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Build:
+    """The mtaq that a benchmark runs.
+
+    Attributes:
+        baseline: The directory with another version's ``mtaq`` package, or ``None`` for this checkout.
+        python: The interpreter of the workers and the script.
+    """
+
+    baseline: Path | None = None
+    python: str = sys.executable
+
+
+THIS_BUILD = Build()
+
 
 class Mtaq:
     """An mtaq instance on a RabbitMQ node, or on the embedded queue if *node* is ``None``."""
@@ -30,9 +52,8 @@ class Mtaq:
     name = "mtaq"
 
     def __init__(
-        self, directory: Path, node: RabbitNode | None, *, command: str, baseline: Path | None = None, **options: object
+        self, directory: Path, node: RabbitNode | None, *, command: str, build: Build = THIS_BUILD, **options: object
     ) -> None:
-        """With *baseline*, run the compiled build of that checkout instead of this one."""
         self._node = node
         self._address = f"embedded://{directory / 'queue'}" if node is None else node.address
         self._relay = Relay(
@@ -40,9 +61,12 @@ class Mtaq:
         )
         if "smtp_threads" not in options:
             del self._relay.options["smtp-threads"]  # use the default number of workers
-        if baseline is not None:
+        if build.baseline is not None:
             self.name = "baseline"
-            self._relay.environment["PYTHONPATH"] = str(baseline / ".venv" / "compiled")
+            self._relay.cwd = build.baseline
+            self._relay.environment["PYTHONPATH"] = str(build.baseline)
+        if build.python != sys.executable:
+            self._relay.python = [sys.executable, "-c", _WITH_WORKER_PYTHON.format(build.python)]
         self.port = self._relay.port
 
     def start(self) -> None:
@@ -58,7 +82,11 @@ class Mtaq:
         """Run an ``mtaq`` subcommand with this instance's configuration."""
         self._relay.write_configuration()
         command = [*self._relay.python, "-m", "mtaq", *arguments, "--config", str(self._relay.configuration)]
-        subprocess.run(command, check=True, capture_output=True, cwd=ROOT, env=os.environ | self._relay.environment)
+        self._output(command)
+
+    def _output(self, command: list[str]) -> str:
+        environment = os.environ | self._relay.environment
+        return subprocess.check_output(command, cwd=self._relay.cwd, env=environment, text=True)
 
     def groups(self) -> Groups:
         """Return the workers by role, the supervisor and RabbitMQ."""
@@ -133,8 +161,13 @@ class MtaqRelay(Mtaq):
         return self._sink.collect()
 
 
-#: It has its own loop, so that it also runs on a baseline that lacks ``mtaq script``.
-_SCRIPT = """
+_HEADER_HANDLER = """
+def handle(message):
+    if message.recipient.endswith("@example.com"):
+        message["headers"] = {"prepend": {"X-Checked": "yes"}}
+"""
+#: The same for a baseline that lacks ``mtaq script``.
+_HEADER_LOOP = """
 from mtaq.client.sync import address_from_environment, connect
 
 with connect(address_from_environment()) as queues:
@@ -145,12 +178,22 @@ with connect(address_from_environment()) as queues:
                 message["headers"] = {"prepend": {"X-Checked": "yes"}}
             message.forward("outbox")
 """
+#: A line of docker/mtaq.conf. ``mtaq init`` uncomments ``storage-checksum`` for a new relay.
+_SUPPLIED_SETTING = re.compile(r"^(?:#(?=storage-checksum:))?([\w-]+): (.*)", re.M)
+_PRINT_KEYS = "from mtaq.config.table import OPTIONS; print(*OPTIONS)"
+
+
+def _read_handler(name: str) -> str:
+    """Return a script: ``header`` adds a header for one domain, and ``readme`` edits every subject and body."""
+    if name == "header":
+        return _HEADER_HANDLER
+    return re.findall(r"^```python\n(def handle.*?)^```", (ROOT / "README.md").read_text("utf-8"), re.M | re.S)[0]
 
 
 class MtaqScript(MtaqRelay):
-    """A relay as ``docker/mtaq.conf`` sets it up: a consumer script, a results queue and a message store.
+    """A relay with a consumer script and the settings of ``docker/mtaq.conf``, except for its addresses and console.
 
-    Nothing consumes the results.
+    Nothing consumes the results. A baseline gets those of this checkout's settings that it knows.
     """
 
     def __init__(
@@ -159,14 +202,23 @@ class MtaqScript(MtaqRelay):
         node: RabbitNode | None,
         *,
         sink: SmtpSink,
-        baseline: Path | None = None,
+        script: str = "header",
+        build: Build = THIS_BUILD,
         **options: object,
     ) -> None:
-        supplied = (baseline or ROOT).joinpath("docker", "mtaq.conf").read_text("utf-8")
-        options |= dict(re.findall(r"^(storage-[a-z-]*threshold): (.*)", supplied, re.M))
-        options |= {f"rabbitmq_{role}": role for role in ("inbox", "outbox", "results")}
-        store = f"dir://{directory / 'store'}"
-        super().__init__(directory, node, sink=sink, baseline=baseline, storage_address=store, **options)
+        options |= {"rabbitmq_inbox": "inbox", "rabbitmq_outbox": "outbox"}
+        super().__init__(directory, node, sink=sink, build=build, storage_address=f"dir://{directory}/store", **options)
+        known_keys = self._output([sys.executable, "-c", _PRINT_KEYS]).split()
+        for key, value in _SUPPLIED_SETTING.findall((ROOT / "docker" / "mtaq.conf").read_text("utf-8")):
+            if key in known_keys and not key.startswith("www-"):
+                self._relay.options.setdefault(key, value)
+        path = directory / "consumer.py"
+        if (self._relay.cwd / "mtaq" / "client" / "script").is_dir():
+            path.write_text(_read_handler(script))
+            self._command = [build.python, "-m", "mtaq", "script", path, "--config", self._relay.configuration]
+        else:
+            path.write_text(_HEADER_LOOP)
+            self._command = [build.python, path]
         self._script: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
@@ -174,9 +226,10 @@ class MtaqScript(MtaqRelay):
         super().start()
         environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
         environment |= {**self._relay.environment, "MTAQ_RABBITMQ_ADDRESS": self._address}
-        self._script = subprocess.Popen(
-            [sys.executable, "-c", _SCRIPT], cwd=ROOT, env=environment, start_new_session=True
-        )
+        with (self._relay.directory / "consumer.log").open("wb") as log:
+            self._script = subprocess.Popen(
+                self._command, cwd=self._relay.cwd, env=environment, stdout=log, stderr=log, start_new_session=True
+            )
 
     def stop(self) -> None:
         """Stop the script, then the relay."""

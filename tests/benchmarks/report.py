@@ -8,11 +8,13 @@ import platform
 import subprocess
 import sys
 from collections.abc import Sequence
+from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path
 from statistics import median
 from typing import Any
 
+from tests.benchmarks.instructions import Count
 from tests.benchmarks.load import Case
 from tests.benchmarks.measure import Measurement
 from tests.support.rabbitmq import RabbitNode
@@ -104,6 +106,14 @@ def comparison_as_json(
     """Return the JSON report of ``compare``, in which each run names its row."""
     runs = [{"benchmark": what, **run_as_json(run)} for what, run in measurements]
     return {"what": "compare", "date": started_at.isoformat(timespec="seconds"), "machine": machine, "runs": runs}
+
+
+def counts_as_json(
+    counts: Sequence[tuple[str, Count]], machine: dict[str, Any], *, started_at: datetime
+) -> dict[str, Any]:
+    """Return the JSON report of ``compare --instructions``."""
+    runs = [{"benchmark": what, **asdict(count)} for what, count in counts]
+    return {"what": "instructions", "date": started_at.isoformat(timespec="seconds"), "machine": machine, "runs": runs}
 
 
 def run_as_json(run: Measurement) -> dict[str, Any]:

@@ -16,11 +16,12 @@ from typing import Any
 
 import pytest
 
-from tests.benchmarks.load import PROGRAM
+from tests.benchmarks.instructions import Callgrind, Counter, Perf
+from tests.benchmarks.load import OFFICE_MIX, PROGRAM
 from tests.benchmarks.peers import PACKAGE
 from tests.benchmarks.postfix import can_run_postfix
-from tests.support.instance import ROOT, wait_until
-from tests.support.rabbitmq import is_installed
+from tests.support.instance import RELEASES, ROOT, wait_until
+from tests.support.rabbitmq import RabbitNode, is_installed
 from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [
@@ -141,6 +142,80 @@ def test_bench_compare_rows_option_measures_only_selected_row(directory: Path) -
         ("postfix", 200, False),
         ("mtaq", 200, True),
     ]
+
+
+@pytest.mark.parametrize("script", ["header", pytest.param("readme", marks=pytest.mark.long)])
+def test_bench_compare_relays_office_mix_through_release_without_script_command(
+    directory: Path, tmp_path: Path, shared_node: RabbitNode, script: str
+) -> None:
+    archive = subprocess.run(["git", "archive", RELEASES[3], "mtaq"], cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        pytest.skip("needs the git history")
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=tmp_path, check=True)
+    options = ["--baseline", str(tmp_path), "--node", str(shared_node.directory), "--script", script]
+    process = start_bench(directory, "compare", "--quick", "--plain", "--rows", "mix", *options)
+    assert process.wait(280) == 0, (directory / "output").read_text()
+    (path,) = (directory / "results").iterdir()
+    runs = json.loads(path.read_text())["runs"]
+    assert [run["server"] for run in runs] == ["postfix"] * can_run_postfix() + ["baseline", "mtaq"]
+    assert all(run["arrived"] == 200 for run in runs)
+    assert all(run["cpu_us_per_message"]["script"] > 0 for run in runs[-2:])
+    assert leftover_files(directory) == []
+    assert find_processes(directory) == []
+
+
+def test_office_mix_has_documented_totals_and_is_shuffled() -> None:
+    sizes, recipients = zip(*OFFICE_MIX, strict=True)
+    assert (len(sizes), sum(recipients), sum(sizes) // 1024) == (500, 703, 56_398)
+    assert list(sizes) != sorted(sizes)
+
+
+_TOUCH_PAGES_ON_REQUEST = """
+import mmap
+print(flush=True)
+while True:
+    with mmap.mmap(-1, int(input()) * 4096) as memory:
+        for offset in range(0, len(memory), 4096):
+            memory[offset] = 1
+    print(flush=True)
+"""
+
+
+@pytest.mark.parametrize("tool", ["valgrind", "perf"])
+def test_counter_counts_only_work_between_start_and_stop(directory: Path, tool: str) -> None:
+    # Page faults stand in for instructions, because few virtual machines have hardware counters.
+    if not (Perf("page-faults:u").is_supported() if tool == "perf" else shutil.which(tool)):
+        pytest.skip(f"needs {tool}")
+    counter: Counter = Perf("page-faults:u") if tool == "perf" else Callgrind(directory)
+    command = [counter.python, "-ISc", _TOUCH_PAGES_ON_REQUEST]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+
+        def touch(pages: int) -> None:
+            process.stdin.write(b"%d\n" % pages)
+            process.stdout.readline()
+
+        process.stdout.readline()
+        counts = []
+        for pages in (2000, 6000):
+            touch(5000)
+            counter.start(process.pid)
+            touch(pages)
+            counts.append(counter.stop(process.pid))
+        process.kill()
+    assert counts[1] / counts[0] == pytest.approx(3, rel=0.1)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("valgrind"), reason="install valgrind (Debian package)")
+def test_bench_compare_counts_instructions_of_each_process(directory: Path) -> None:
+    process = start_bench(directory, "compare", "--instructions", "--plain", "--rows", "script,recipients-5")
+    assert process.wait(580) == 0, (directory / "output").read_text()
+    (path,) = (directory / "results").glob("*.json")
+    one, five = (run["instructions"] for run in json.loads(path.read_text())["runs"])
+    assert set(one) == {"script", "mtaq receive", "mtaq deliver"}
+    assert all(50_000 < one[name] < five[name] for name in one)
+    assert leftover_files(directory) == []
+    assert find_processes(directory) == []
 
 
 @pytest.mark.long
