@@ -1,6 +1,7 @@
 """The client library for consumer scripts, for RabbitMQ or the embedded queue.
 
-``mtaq.client.sync`` offers the same API without ``async``.
+``mtaq.client.sync`` offers the same API without ``async``. The docstrings of the public names are published as
+``docs/reference/client.md``, so write them for the authors of scripts.
 """
 
 from mtaq.client.batches import BatchConsumption, MessageBatch

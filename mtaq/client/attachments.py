@@ -9,7 +9,10 @@ from mtaq.protocols.mime.body import Attachment
 
 
 class MessageAttachment(Attachment):
-    """An attachment that can be removed from its message."""
+    """A decoded file in ``Message.attachments``. Its attributes are read-only.
+
+    It also unpacks as ``filename, content_type, content``.
+    """
 
     _remove: Callable[[str | None], None]
 

@@ -21,7 +21,11 @@ _log = logging.getLogger("mtaq.client")
 
 
 class MessageBatch(Sequence[Message]):
-    """A batch for use in ``async with batch:``. Messages settled individually inside the block are left alone."""
+    """A sequence of ``Message`` objects. ``async with batch:`` acknowledges all of them when the block ends.
+
+    If the block raises, the batch is split in half repeatedly until the failing messages are isolated, so the block may
+    see a message several times. Messages that the block has acknowledged or requeued itself are left alone.
+    """
 
     def __init__(
         self, messages: Sequence[Message], failed: Callable[[Sequence[Message], Exception], Awaitable[bool]]
@@ -73,7 +77,7 @@ class MessageBatch(Sequence[Message]):
 
 
 class BatchConsumption:
-    """An async iterator over a queue's messages in batches."""
+    """The async iterator of ``MessageBatch`` objects that ``Queues.consume`` returns if it is given *batch*."""
 
     def __init__(self, messages: Consumption, *, size: int, wait_s: float) -> None:
         """Set the maximum batch size, and how long to wait for a batch to fill after its first message."""

@@ -66,7 +66,7 @@ MessageFactory = Callable[[QueueDelivery, dict[str, Any], FailureHandler], Messa
 
 
 class Consumption:
-    """An async iterator over a queue's messages."""
+    """The async iterator of ``Message`` objects that ``Queues.consume`` returns."""
 
     @renamed_arguments(pauses_s="retry_delays_s", make="message_factory")
     def __init__(
@@ -139,9 +139,11 @@ class Consumption:
 
     @renamed_arguments(give_up="deadline")
     async def next(self, deadline: float | None = None, *, fills_batch: bool = False) -> Message | None:
-        """Return the next message, or ``None`` when stopped or when *deadline* (event loop time) passes.
+        """Return the next message, or ``None`` when stopped or when *deadline* passes.
 
-        With *fills_batch*, also return ``None`` if the next message may not be processed together with the last one.
+        Args:
+            deadline: A value of ``asyncio.get_running_loop().time()``; ``None`` waits indefinitely.
+            fills_batch: Also return ``None`` if the next message may not be processed together with the last one.
 
         Raises:
             BrokerError: The queue does not exist, or the broker rejected a forwarded message.
@@ -306,7 +308,7 @@ class Consumption:
         return copy
 
     async def dead_letter(self, message: Message, reason: str) -> None:
-        """Move *message* to the dead-letter queue without retrying it."""
+        """Move *message* to the dead-letter queue as it was received, with *reason* and without retrying it."""
         await self._settle(message, self._publish_dead_letter(message, reason))
 
     async def handle_failure(self, message: Message, error: Exception) -> bool:

@@ -89,9 +89,13 @@ class MessageContent(MutableMapping[str, Any]):
     # Reading.
 
     def blocks(self) -> Iterator[bytes]:
-        """Yield the content in chunks, synchronously. Raises the same exceptions as ``content``.
+        """Yield the raw content in chunks, so that a large message in the store is never in memory as a whole.
 
-        Corrupt content raises an error instead of yielding the last chunk.
+        It blocks while it reads; in async code, use ``stream``.
+
+        Raises:
+            BadMessage: The content is missing or cannot be decoded.
+            StoreError: The store cannot be read. For corrupt content, this is raised in place of the last chunk.
         """
         stored_content = self._get_stored_content()
         if stored_content is None:
@@ -103,7 +107,7 @@ class MessageContent(MutableMapping[str, Any]):
             yield from store.iter_blocks(key)
 
     async def stream(self) -> AsyncIterator[bytes]:
-        """Yield the content in chunks; the async version of ``blocks``."""
+        """Yield the raw content in chunks, for ``async for``. This is the async version of ``blocks``."""
         stored_content = self._get_stored_content()
         if stored_content is None:
             yield decode_content(self._properties)

@@ -71,9 +71,12 @@ class EditableMessage(MessageContent):
 
     ``subject``, ``headers``, ``text``, ``html``, ``attachments``, ``reply_text`` and the editing methods raise the same
     exceptions as ``content``, but the first two don't need the store. Assigning an unchanged value does nothing.
+
+    Attributes:
+        is_strict: Whether an edit without effect, such as assigning an unknown attribute, raises an exception instead
+            of a warning. It is true under ``mtaq script``; assign it in your own loop.
     """
 
-    #: Whether an edit without effect, such as assigning an unknown attribute, raises instead of warning.
     is_strict = False
 
     _checks_attributes = False  # set at the end of ``__init__``
@@ -88,7 +91,13 @@ class EditableMessage(MessageContent):
 
     @property
     def envelope(self) -> str:
-        """The envelope sender; empty for the null sender. Assigning an invalid address raises ``ValueError``."""
+        """The envelope sender, which receives bounces; empty for the null sender.
+
+        Assigning it leaves the ``From`` header unchanged.
+
+        Raises:
+            ValueError: The assigned address is invalid.
+        """
         return str(self._json.get("envelope") or "")
 
     @envelope.setter
@@ -97,7 +106,11 @@ class EditableMessage(MessageContent):
 
     @property
     def recipient(self) -> str:
-        """The envelope recipient. Assigning anything but one valid address raises ``ValueError``."""
+        """The envelope recipient. Assigning it redirects this copy, and leaves the ``To`` header unchanged.
+
+        Raises:
+            ValueError: The assigned value is not one valid address.
+        """
         return str(self._json.get("recipient") or "")
 
     @recipient.setter
@@ -120,12 +133,12 @@ class EditableMessage(MessageContent):
 
     @overridable_property
     def headers(self) -> HeaderView:
-        """The decoded headers, by case-insensitive name. Assign or delete its items to change them."""
+        """The decoded headers, by case-insensitive name. To change them, see ``HeaderView``."""
         return HeaderView(self)
 
     @property
     def subject(self) -> str:
-        """The decoded subject; empty if there is none."""
+        """The decoded subject; empty if there is none. Assigning ``None`` removes the header."""
         return HeaderView(self).get("Subject", "")
 
     @subject.setter
@@ -141,7 +154,8 @@ class EditableMessage(MessageContent):
     def content(self) -> bytes:
         """The raw headers and body. Assign to replace the content.
 
-        Fetching from the message store blocks the event loop; use ``stream`` for large content.
+        Fetching from the message store blocks the event loop; use ``stream`` for large content. Everything else that
+        reads or edits the body, such as ``text`` and ``append``, raises the same exceptions.
 
         Raises:
             BadMessage: The content is missing or cannot be decoded.
@@ -201,17 +215,18 @@ class EditableMessage(MessageContent):
 
     @property
     def reply_text(self) -> str:
-        """The text without the quoted original."""
+        """The plain text without the quoted or forwarded original; the whole text if nothing else would remain."""
         return self._get_editor().reply_text
 
     def append(self, text: str, html: str | None = None) -> bool:
         """Add a paragraph to the end of the plain text and of the HTML, whichever the message has.
 
         Args:
+            text: The plain text, such as a footer.
             html: The markup to add to the HTML; by default, the escaped *text*.
 
         Returns:
-            False if the message is signed or encrypted. It then stays unchanged, and its trace says so.
+            Whether it was added. A signed or encrypted message stays unchanged, and its trace says so.
         """
         if not isinstance(text, str) or not isinstance(html, str | None):
             raise TypeError("append() takes strings")
@@ -228,7 +243,10 @@ class EditableMessage(MessageContent):
 
     @property
     def attachments(self) -> list[MessageAttachment]:
-        """The attached and inline files. Changing this list does not change the message."""
+        """The attached and inline files, each a ``MessageAttachment``.
+
+        Changing this list does not change the message; use ``MessageAttachment.remove`` and ``attach``.
+        """
         from mtaq.client.attachments import AttachmentList, MessageAttachment  # slow to import
 
         editor = self._get_editor()
@@ -253,6 +271,7 @@ class EditableMessage(MessageContent):
         """Add a file to the message.
 
         Args:
+            filename: The name that the recipient sees.
             content: The content of the file. A string is encoded as UTF-8.
             content_type: The media type; by default, it is guessed from *filename*.
             content_id: Makes it an inline file, which the HTML can refer to as ``cid:CONTENT_ID``.

@@ -14,7 +14,10 @@ from mtaq.protocols.mime.headers import header_end, headers_to_dict
 
 
 class HeaderView(MutableMapping[str, str]):
-    """A live view of a message's headers, including the edits in its ``headers`` property.
+    """The value of ``Message.headers``: a mutable mapping from header names to decoded text.
+
+    ``headers["Reply-To"] = "help@example.com"`` sets a header, and ``del headers["Reply-To"]`` removes it. mtaq encodes
+    and folds the text. The view is live, and includes the edits in the message's ``headers`` JSON property.
 
     Names are case-insensitive, and are listed in lower case. Reading a repeated header gives its first value, and
     assigning or deleting it affects all of them. Deleting a missing header is not an error.
@@ -36,7 +39,7 @@ class HeaderView(MutableMapping[str, str]):
         return headers_to_dict(content)
 
     def get_all(self, name: str) -> list[str]:
-        """Return every value of a header, from top to bottom."""
+        """Return every value of the header *name*, from top to bottom; an empty list if there is none."""
         values = self._read().get(name.lower(), [])
         return [decode_header_text(name, value) for value in ([values] if isinstance(values, str) else values)]
 
@@ -66,7 +69,7 @@ class HeaderView(MutableMapping[str, str]):
             self._cancel_json_edits(name)
 
     def add(self, name: str, text: str) -> None:
-        """Add a header above the others, and keep any that have the same name."""
+        """Add the header *name* with the value *text* above the others, and keep any that have the same name."""
         value, edits = self._encode(name, text), self._message._json.get("headers")
         if isinstance(edits, Mapping) and _without_header(edits, name) != edits:  # they would be applied to it too
             values = self._read().get(name.lower(), [])

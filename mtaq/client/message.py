@@ -60,11 +60,14 @@ class _CompletedAwaitable:
 
 
 class Message(EditableMessage):
-    """A consumed message: a mutable mapping of its JSON properties.
+    """One recipient's copy of a mail: a mutable mapping of its JSON properties, with attributes that edit the mail.
 
-    ``async with message:`` acknowledges it when the block ends. If the block raises, the message is retried, and
-    dead-lettered after the last try (see ``Queues.consume``). Use ``ack`` and ``requeue`` for manual control; only the
-    first such call has an effect.
+    ``message["tags"] = ["seen"]`` sets a property, and ``get``, ``items`` and ``del`` work as on a dictionary.
+
+    In your own loop, ``async with message:`` acknowledges it when the block ends, so call ``forward`` in the block to
+    deliver it. If the block raises, the message is retried, and dead-lettered after the last try (see
+    ``Queues.consume``). Use ``ack`` and ``requeue`` for manual control; only the first such call has an effect.
+    Under ``mtaq script``, ``handle`` gets a ``ScriptMessage``, which needs no block.
     """
 
     def __init__(self, consumed: QueueDelivery, properties: dict[str, Any], failed: FailureHandler) -> None:
@@ -115,7 +118,10 @@ class Message(EditableMessage):
 
     @property
     def redelivered(self) -> bool:
-        """Whether a consumer may already have processed this message or an earlier copy."""
+        """Whether a consumer may already have processed this message or an earlier copy.
+
+        Check it before a step that must not run twice. It can be true for a message that no script has seen.
+        """
         headers = self.consumed.headers
         return self.consumed.redelivered or self.was_processed or REDELIVERED_HEADER.is_true(headers) or self.tries > 0
 
@@ -126,7 +132,10 @@ class Message(EditableMessage):
 
     @property
     def origin(self) -> str:
-        """The AMQP ``message_id`` that the message was first published with; empty if the publisher set none."""
+        """The AMQP ``message_id`` that the message was first published with; empty if the publisher set none.
+
+        It stays the same when the message is retried, so it identifies a message that has no ``message-id`` property.
+        """
         return ORIGIN_HEADER.read_or(self.consumed.headers, self.consumed.publish_id)
 
     @property
@@ -151,8 +160,13 @@ class Message(EditableMessage):
         """Take a snapshot of the message, and publish it to *queue* if its ``with`` block ends without an error.
 
         The loop does not wait for the confirm: the original is acknowledged when the confirm arrives, and redelivered
-        if the publish fails. Call it several times for several copies. In async code, ``await`` is optional. The
-        arguments are those of ``Queues.publish``. A copy for the outbox is left out if the block makes a decision.
+        if the publish fails. Call it several times for several copies. In async code, ``await`` is optional. A copy for
+        the outbox is left out if the block calls ``reject``, ``discard`` or ``hold``.
+
+        Args:
+            queue: The destination queue, which must exist; see ``Queues.declare``.
+            delay: Seconds before the message becomes available; only the outbox supports delays.
+            priority: AMQP priority; defaults to the JSON ``priority``, then to the consumed message's priority.
 
         Raises:
             RuntimeError: The call is outside the message's block, or after ``ack`` or ``requeue``.
@@ -166,10 +180,14 @@ class Message(EditableMessage):
         return _CompletedAwaitable()
 
     def reject(self, reason: str, *, status: str = DEFAULT_STATUS) -> None:
-        """Fail this copy instead of delivering it. If the sender gets a bounce, it quotes *reason*.
+        """Fail this copy instead of delivering it.
 
         Like ``discard`` and ``hold``, this takes effect when the message is acknowledged, and replaces every
         ``forward`` to the outbox. Only the first of these decisions counts.
+
+        Args:
+            reason: The text for the bounce, the result and the trace. It is cut to one line of 500 characters.
+            status: The enhanced status code (RFC 3463).
 
         Raises:
             ValueError: *status* is not a permanent enhanced status code.
@@ -177,11 +195,15 @@ class Message(EditableMessage):
         self._decide("reject", reason, status)
 
     def discard(self, reason: str | None = None) -> None:
-        """Drop this copy, without a bounce or a result. The trace shows *reason*."""
+        """Drop this copy, without a bounce or a result. The trace shows *reason*. See also ``reject``."""
         self._decide("discard", reason)
 
     def hold(self, reason: str) -> None:
-        """Keep this copy, with the script's changes, until an operator releases or rejects it."""
+        """Keep this copy, with the script's changes, until an operator releases or rejects it.
+
+        ``mtaq release --list`` and the console show *reason*. A released copy goes straight to the outbox. See also
+        ``reject``.
+        """
         self._decide("hold", reason)
 
     def _decide(self, action: Action, reason: object, status: str = DEFAULT_STATUS) -> None:
@@ -216,7 +238,10 @@ class Message(EditableMessage):
             raise RuntimeError(f"call {method}() before the message's block ends, and before ack() or requeue()")
 
     def add_note(self, text: str) -> None:
-        """Add a line to the trace of the copies that are published from now on."""
+        """Add *text*, as one line, to the trace of the copies that are published from now on.
+
+        A message keeps its last ten notes, and a repeated note is ignored.
+        """
         if (note := to_single_line(text)) not in (notes := read_notes(self._json)):
             self._json[NOTES_PROPERTY] = [*notes, note][-MAX_NOTES:]
 
@@ -260,7 +285,10 @@ class Message(EditableMessage):
         self._are_decisions_encoded = True
 
     def ack(self) -> None:
-        """Acknowledge the message, removing it from the queue. If it was forwarded, this happens after the confirm."""
+        """Acknowledge the message, removing it from the queue. The end of a ``with`` block does this for you.
+
+        If the message was forwarded, it is acknowledged after the confirm. Otherwise the mail is not delivered.
+        """
         if self._is_settled:
             return
         self.encode_decisions()
@@ -272,7 +300,10 @@ class Message(EditableMessage):
             self._call_in_loop(self.consumed.ack)
 
     def requeue(self) -> None:
-        """Return the message to its queue for redelivery, without forwarding it."""
+        """Return the message to its queue for immediate redelivery, without the script's changes and forwards.
+
+        This does not count as a failed try. To retry after a delay, raise an exception in the ``with`` block.
+        """
         if not self._is_settled:
             self._is_settled = True
             self._call_in_loop(self.consumed.requeue)

@@ -58,7 +58,7 @@ async def connect(
     Args:
         address: ``amqp(s)://user:password@host/vhost`` (comma-separated for a cluster), or
             ``embedded:///directory``, which requires running on the same host, as the user who owns the directory.
-        timeout_s: Publish timeout.
+        timeout_s: Seconds to wait for the confirm of a publish, or for the message store.
         verify: Whether to verify the broker's certificate.
         storage: The relay's ``storage-address``; ``None`` uses ``MTAQ_STORAGE_ADDRESS``, if set, or else reads from
             the store that ``mtaq init`` puts beside an embedded queue.
@@ -117,7 +117,7 @@ class ConsumeOptions(TypedDict, total=False):
 
 
 class Queues:
-    """A broker connection for consuming and publishing messages."""
+    """A broker connection for consuming and publishing messages. ``connect`` creates it."""
 
     def __init__(
         self,
@@ -146,11 +146,12 @@ class Queues:
         return self._registrar is None
 
     async def declare(self, *queues: str, dead: str = "dead") -> None:
-        """Create the given queues and their dead-letter queue. Existing queues are left as they are.
+        """Create *queues* and their dead-letter queue, *dead*. Existing queues are left as they are.
 
         The relay learns of these queues, as it does of every queue that a script publishes to.
 
         Raises:
+            ValueError: A name is empty.
             BrokerError: A name is invalid, or the broker user may not declare queues.
         """
         if not all(isinstance(name, str) and name for name in queues):
@@ -226,6 +227,8 @@ class Queues:
     ) -> Consumption | BatchConsumption:
         """Consume *queue* with ``async for``. Several tasks may share the iterator.
 
+        Each item is a ``Message``, or with *batch* a ``MessageBatch``. Process it in an ``async with`` block.
+
         Args:
             queue: The queue name.
             prefetch: Maximum number of unacknowledged messages; by default 100, or fewer while they are large.
@@ -275,9 +278,12 @@ class Queues:
     async def results(
         self, queue: str = "results", *, message_factory: MessageFactory = Message, **options: Unpack[ConsumeOptions]
     ) -> AsyncGenerator[DeliveryResult, None]:
-        """Consume delivery results from a result queue. Process each one in an ``async with`` block.
+        """Consume results from *queue* with ``async for``. Process each ``DeliveryResult`` in ``async with``.
 
-        Messages that are not results are dead-lettered. The other arguments are the same as for ``consume``.
+        Messages that are not results are dead-lettered.
+
+        Args:
+            options: *prefetch*, *tries*, *dead*, *wait_s*, *retry_delays_s* and *outbox*, as for ``consume``.
         """
         async with contextlib.aclosing(self.consume(queue, message_factory=message_factory, **options)) as messages:
             async for message in messages:
@@ -396,7 +402,10 @@ class Queues:
     put = publish_encoded  # former name
 
     async def drain(self) -> None:
-        """Stop consuming, and wait until every forwarded message is confirmed or requeued."""
+        """Stop consuming, and wait until every forwarded message is confirmed or requeued.
+
+        Leaving the ``connect`` block does this too, so call it only to publish something afterwards.
+        """
         for consumption in self._consumptions:
             await consumption.aclose()
 
@@ -414,13 +423,19 @@ class Queues:
             consumption.raise_forward_error()
 
     def stop(self) -> None:
-        """End every ``async for`` loop after its current message, and requeue prefetched messages."""
+        """End every ``consume`` and ``results`` loop after its current message, and requeue prefetched messages.
+
+        In ``mtaq.client.sync``, it may be called from a signal handler or another thread.
+        """
         self._stopping = True
         for consumption in self._consumptions:
             consumption.stop()
 
     def stop_on_signals(self) -> None:
-        """Call ``stop`` on the first SIGINT or SIGTERM. A second signal has its default effect."""
+        """Call ``stop`` on the first SIGINT or SIGTERM. A second signal has its default effect.
+
+        Call it from the main thread.
+        """
         loop = asyncio.get_running_loop()
 
         def stop() -> None:

@@ -28,7 +28,9 @@ KNOWN_PROPERTIES = frozenset((
 
 @dataclass(frozen=True, kw_only=True)
 class DeliveryResult:
-    """The latest delivery attempt for one recipient. ``async with result:`` settles the underlying message.
+    """The latest delivery attempt for one recipient, as ``Queues.results`` yields it.
+
+    ``async with result:`` acknowledges or retries it, like the block of a ``Message``.
 
     Attributes:
         recipient: The envelope recipient.
@@ -63,7 +65,7 @@ class DeliveryResult:
 
     @classmethod
     def from_message(cls, message: Message) -> Self:
-        """Parse a message from a result queue. Use it on the messages of a batch.
+        """Parse a *message* from a result queue. Use it on the messages of a batch.
 
         Raises:
             BadMessage: The message is not a delivery result.

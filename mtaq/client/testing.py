@@ -82,7 +82,9 @@ def make_messages(source: MailSource, *, recipients: Iterable[str] | None = None
 def make_message(source: MessageSource, **properties: Any) -> Message:
     """Like ``make_messages``, but return only the first recipient's message, and add no headers to the content.
 
-    *source* may also be a dict of JSON properties.
+    Args:
+        source: The path of an ``.eml`` file, its content as bytes, or a dict of JSON properties.
+        properties: Properties to add or replace, with ``_`` for ``-``.
     """
     return _make_unchanged_messages(source, _to_json_names(properties))[0]
 
@@ -151,7 +153,7 @@ def _run_in_thread(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 class PublishedMessage(Message):
-    """A message that the script published.
+    """A ``Message`` that the script published. Its ``queue`` is the destination.
 
     Attributes:
         delay: The delay that it was published with.
@@ -162,14 +164,17 @@ class PublishedMessage(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class HandledMessage:
-    """What a ``handle`` function did with one recipient's message.
+    """What a ``handle`` function did with one recipient's message, as ``run_handler`` returns it.
 
     Attributes:
-        outcome: ``forward`` if it went only to other queues, ``acknowledge`` if it went nowhere, ``retry`` if the
-            function failed, and ``invalid`` if delivery would not accept the output.
+        outcome: ``deliver``, or the script's decision. It is ``forward`` if the message went only to other queues,
+            ``acknowledge`` if it went nowhere, ``retry`` if the function failed, and ``invalid`` if delivery would not
+            accept the output.
         reason: The reason for the decision, or the error.
+        original: The message without the function's changes.
         message: The message with the function's changes.
         published: Everything that would be published, including Bcc copies and new mail. Each has its ``queue``.
+        error: The exception behind ``retry`` or ``invalid``, if ``run_handler`` was told not to raise it.
     """
 
     outcome: Literal["deliver", "reject", "discard", "hold", "forward", "acknowledge", "retry", "invalid"]
@@ -183,7 +188,7 @@ class HandledMessage:
 def run_handler(
     handle: Handler, *messages: MessageSource, queue: str = "inbox", raise_errors: bool = True
 ) -> list[HandledMessage]:
-    """Call a plain or async ``handle`` function as ``mtaq script`` does, once for each recipient.
+    """Call a plain or async *handle* function as ``mtaq script`` does, and return one result for each recipient.
 
     Args:
         messages: Emails as for ``make_messages``, messages, or dicts of JSON properties.

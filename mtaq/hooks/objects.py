@@ -50,7 +50,13 @@ class HookClient:
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """A MAIL command. *envelope* is the envelope sender, empty for the null sender."""
+    """The argument of a hook's ``sender`` method: a MAIL command.
+
+    Attributes:
+        client: The SMTP client.
+        envelope: The envelope sender; empty for the null sender.
+        parameters: The command's ESMTP parameters, such as ``SIZE=1234``.
+    """
 
     client: HookClient
     envelope: str
@@ -64,7 +70,14 @@ class Sender:
 
 @dataclass(frozen=True, slots=True)
 class Recipient:
-    """A RCPT command. The ``recipient`` attribute is the envelope recipient."""
+    """The argument of a hook's ``recipient`` method: a RCPT command.
+
+    Attributes:
+        client: The SMTP client.
+        envelope: The envelope sender; empty for the null sender.
+        recipient: The envelope recipient.
+        parameters: The command's ESMTP parameters, such as ``NOTIFY=NEVER``.
+    """
 
     client: HookClient
     envelope: str
@@ -79,7 +92,10 @@ class Recipient:
 
 
 class HookMessage(dict[str, Any]):
-    """The inbox JSON with ``recipients`` instead of ``recipient``. Changes are applied to the message."""
+    """The argument of a hook's ``message`` method, and of a pipeline step: a dictionary of the whole mail.
+
+    It holds the inbox JSON, with ``recipients`` instead of ``recipient``. Changes take effect if the mail is accepted.
+    """
 
     @classmethod
     def of(cls, properties: Mapping[str, Any]) -> HookMessage:
@@ -88,12 +104,12 @@ class HookMessage(dict[str, Any]):
 
     @property
     def envelope(self) -> str:
-        """The envelope sender; empty for the null sender."""
+        """The envelope sender; empty for the null sender. To change it, assign ``message["envelope"]``."""
         return str(self["envelope"])
 
     @property
     def recipients(self) -> list[str]:
-        """The envelope recipients."""
+        """The envelope recipients. Change the list or assign a new one; at least one recipient must remain."""
         recipients: list[str] = self["recipients"]
         return recipients
 

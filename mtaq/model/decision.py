@@ -21,7 +21,7 @@ READ_ONLY_PROPERTIES = (
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """A hook's decision and the resulting SMTP reply.
+    """A hook's decision and the resulting SMTP reply. Create it with ``accept``, ``reject``, ``defer`` or ``drop``.
 
     Attributes:
         action: What to do with the message.
@@ -51,17 +51,29 @@ def accept(message: dict[str, Any] | None = None) -> Decision:
 
 
 def reject(text: str = "rejected by local policy", *, code: int = 550, status: str | None = None) -> Decision:
-    """Reject permanently (5xx, RFC 5321 §4.2.1); *status* defaults to 5.7.1."""
+    """Return a decision to reject permanently (RFC 5321 §4.2.1). A pipeline step may not return it.
+
+    Args:
+        text: The reply text. It is cut to one line of 400 ASCII characters.
+        code: The reply code, from 500 to 559.
+        status: The enhanced status code, of the same class as *code*; by default 5.7.1.
+    """
     return Decision("reject", code, status or f"{code // 100}.7.1", text)
 
 
 def defer(
     text: str = "temporarily rejected, try again later", *, code: int = 451, status: str | None = None
 ) -> Decision:
-    """Reject temporarily (4xx), so that the client retries; *status* defaults to 4.7.1."""
+    """Return a decision to reject temporarily, so that the client retries later.
+
+    Args:
+        text: The reply text. It is cut to one line of 400 ASCII characters.
+        code: The reply code, from 400 to 459, except 421.
+        status: The enhanced status code, of the same class as *code*; by default 4.7.1.
+    """
     return Decision("defer", code, status or f"{code // 100}.7.1", text)
 
 
 def drop() -> Decision:
-    """Reply 250 but discard the message."""
+    """Return a decision to reply 250 but discard the message. It is not allowed for a sender or a recipient."""
     return Decision("drop")

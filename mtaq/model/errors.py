@@ -64,7 +64,7 @@ class BrokerUnavailable(BrokerError):
 
 
 class QueueFull(BrokerUnavailable):
-    """The queue's disk is nearly full; the remaining space is reserved for draining the queues."""
+    """The embedded queue's disk is nearly full; the remaining space is reserved for draining the queues."""
 
 
 class UnconfirmedPublish(BrokerError):
@@ -100,7 +100,10 @@ class ContentLost(StoreError):
 
 
 class BadMessage(MtaqError):
-    """An outbox message is invalid; the error text becomes its dead-letter reason."""
+    """A message is invalid, or its content is missing or cannot be decoded.
+
+    For an outbox message, the error text becomes its dead-letter reason.
+    """
 
 
 class ClaimConflict(MtaqError):

@@ -39,6 +39,7 @@ class ScriptDecision(NamedTuple):
     """What a script wants done with a copy instead of delivering it.
 
     Attributes:
+        action: The method that the script called.
         reason: One line of text; may be empty.
         status: The enhanced status code of a rejection.
     """

@@ -19,7 +19,10 @@ from mtaq.model.times import utc_now
 
 
 class ScriptMessage(Message):
-    """A ``Message`` that the runner settles when ``handle`` returns. Nothing is published before then.
+    """The ``Message`` that ``handle`` receives under ``mtaq script``. Nothing is published before ``handle`` returns.
+
+    Returning acknowledges the message and, if it came from the inbox, delivers it. An exception retries it. ``with``,
+    ``Message.ack`` and ``Message.requeue`` therefore raise ``RuntimeError``.
 
     Args:
         is_delivered: Whether returning delivers the message. Otherwise it is only acknowledged.
@@ -38,7 +41,10 @@ class ScriptMessage(Message):
     def forward(
         self, queue: str | None = None, *, delay: float | timedelta = 0.0, priority: int | None = None
     ) -> Awaitable[None]:
-        """Publish a snapshot to *queue*, by default the outbox. Returning then no longer delivers the message."""
+        """Publish a snapshot to *queue*, by default the outbox. Returning then no longer delivers the message.
+
+        A missing queue is created. *delay* and *priority* are as for ``Message.forward``.
+        """
         return super().forward(self.outbox if queue is None else queue, delay=delay, priority=priority)
 
     def send(
@@ -50,7 +56,9 @@ class ScriptMessage(Message):
         delay: float | timedelta = 0.0,
         **properties: Any,
     ) -> Awaitable[None]:
-        """Send additional *mail*, such as an auto-reply, if ``handle`` returns. See ``Queues.send`` for the arguments.
+        """Send additional *mail*, such as an auto-reply, if ``handle`` returns. ``await`` is optional.
+
+        *recipients*, *envelope*, *delay* and *properties* are as for ``Queues.send``.
 
         Raises:
             ValueError: There are no recipients, or an address is invalid.

@@ -19,11 +19,14 @@ class _AttachmentFields(NamedTuple):
 
 
 class Attachment(_AttachmentFields):
-    """A decoded attachment. The filename comes from the sender, and may be empty or contain a path.
+    """A decoded attachment.
 
     As a tuple it has only ``filename``, ``content_type`` and ``content``, because scripts unpack it.
 
     Attributes:
+        filename: The sender's name for the file, which may be empty or contain a path.
+        content_type: The media type, such as ``application/pdf``.
+        content: The decoded bytes.
         content_id: The ID that the HTML refers to with ``cid:``, without angle brackets; empty if there is none.
         disposition: ``inline`` or ``attachment``. Without a Content-Disposition, a Content-ID means ``inline``.
     """
