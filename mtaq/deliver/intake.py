@@ -6,10 +6,13 @@ An invalid address is an ordinary delivery failure (``HostFailure`` with ``proce
 
 from __future__ import annotations
 
+from typing import Final
+
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.combine import count_copies, is_combinable, list_option_names
 from mtaq.model.address import Address
+from mtaq.model.last_call import LastCall
 from mtaq.model.message import OutboxMessage, StoredBody
 from mtaq.protocols.mime.edit import edit_headers
 from mtaq.protocols.smtp.client_commands import OnContent, Transaction
@@ -17,6 +20,8 @@ from mtaq.protocols.smtp.data import normalize_line_endings
 from mtaq.protocols.smtp.dsn import RecipientDsn
 from mtaq.protocols.smtp.grammar import parse_mailbox
 from mtaq.storage.content.line_endings import normalize_body_line_endings
+
+_normalize_line_endings: Final = LastCall(normalize_line_endings)
 
 
 def parse_envelope(message: OutboxMessage, options: DeliverOptions) -> tuple[Address | None, Address]:
@@ -47,7 +52,7 @@ def prepare_content(message: OutboxMessage) -> tuple[bytes, StoredBody | None]:
     if message.body != "binarymime":
         if stored_body is not None:
             stored_body = normalize_body_line_endings(stored_body, content)
-        content = normalize_line_endings(content)
+        content = _normalize_line_endings.call(content)
     if message.header_edits:
         content = edit_headers(content, message.header_edits, smtputf8=message.smtputf8)
     return content, stored_body

@@ -10,7 +10,7 @@ import re
 from collections import deque
 from collections.abc import Sequence
 
-from mtaq.deliver.attempt_result import AttemptResult
+from mtaq.deliver.attempt_result import AttemptResult, PeerInfo
 from mtaq.model.address import Address
 from mtaq.model.records import replace
 from mtaq.telemetry.transcript import NOTE, RECEIVED, SENT, Chunk
@@ -40,13 +40,22 @@ def separate_results(
     positions_by_owner: dict[int | None, list[int]] = {}
     for position, (owner, _) in enumerate(lines):
         positions_by_owner.setdefault(owner, []).append(position)
+    needs_redaction = any(_has_remote_address(chunk) for _, chunk in lines)  # most servers' replies have none
     separated_results = []
     for index, (result, address) in enumerate(zip(results, addresses, strict=True)):
         positions = sorted(positions_by_owner.get(None, []) + positions_by_owner.get(index, []))
-        chunks = [redactor.redact_chunk(lines[position][1], address) for position in positions]
-        peer = None if result.peer is None else result.peer._replace(transcript=shared_chunks + chunks)
+        chunks = [lines[position][1] for position in positions]
+        if needs_redaction:
+            chunks = [redactor.redact_chunk(chunk, address) for chunk in chunks]
+        peer = None if result.peer is None else PeerInfo(*result.peer[:-1], transcript=shared_chunks + chunks)
         separated_results.append(replace(result, description=redactor.redact(result.description, address), peer=peer))
     return separated_results
+
+
+def _has_remote_address(chunk: Chunk) -> bool:
+    """Return whether a reply or a note may contain an address."""
+    _, direction, data = chunk
+    return direction != SENT and (data.find(b"@") >= 0 if isinstance(data, bytes) else "@" in data)
 
 
 def _assign_lines_to_recipients(chunks: Sequence[Chunk], is_lmtp: bool) -> list[tuple[int | None, Chunk]]:

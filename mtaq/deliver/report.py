@@ -15,6 +15,7 @@ from mtaq.deliver.routing.router import Target
 from mtaq.deliver.scheduler.backoff import Overload
 from mtaq.deliver.scheduler.ready import ReadyQueue
 from mtaq.model.errors import BadMessage
+from mtaq.model.last_call import LastCall
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import AttemptOutcome, Deferred, Delivered, DsnFields, Parked
 from mtaq.model.parking import PARKING_REASONS, Postponed
@@ -281,11 +282,7 @@ def _get_parent_id(claimed_message: ClaimedMessage) -> str | None:
     return parent_id if parent_id and parent_id != claimed_message.message.message_id else None
 
 
-def _extract_subject(message: OutboxMessage, header_section: bytes) -> object:
-    """Return the subject as sent. It differs from ``extracted.subject`` if a consumer script changed it."""
-    if not header_section:  # the headers are only in the message store
-        extracted = message.properties.get("extracted")
-        return extracted.get("subject") if isinstance(extracted, dict) else None
+def _find_subject(header_section: bytes) -> str | None:
     match = _SUBJECT.search(b"\n" + header_section)
     if match is None:
         return None
@@ -295,14 +292,22 @@ def _extract_subject(message: OutboxMessage, header_section: bytes) -> object:
     return text.strip()
 
 
+def _read_headers(content: bytes) -> tuple[bytes, str | None]:
+    """Return the start of the header section, and the subject in it."""
+    header_section = header_prefix(content)
+    return header_section, _find_subject(header_section)
+
+
+_read_shared_headers: Final = LastCall(_read_headers)
+
+
 def _build_history_detail(claimed_message: ClaimedMessage, transcript: Sequence[Chunk]) -> EventDetail:
     """Return the extra data for the message history: the outbox message and the SMTP transcript."""
-    message, headers, header_section = (
-        claimed_message.message,
-        claimed_message.delivery.headers,
-        header_prefix(claimed_message.message.content),
-    )
-    subject = _extract_subject(message, header_section)
+    message, headers = claimed_message.message, claimed_message.delivery.headers
+    subject: object  # as sent, which differs from ``extracted.subject`` if a consumer script changed it
+    header_section, subject = _read_shared_headers.call(message.content)
+    if not header_section and isinstance(extracted := message.properties.get("extracted"), dict):
+        subject = extracted.get("subject")  # the headers are only in the message store
     if claimed_message.is_in_history:
         return EventDetail(headers, header_prefix=header_section, transcript=transcript, subject=subject)
     content = message.content

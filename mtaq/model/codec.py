@@ -9,6 +9,7 @@ from collections.abc import Mapping, MutableMapping
 from typing import Any, Final, Literal
 
 from mtaq.model.errors import BadMessage
+from mtaq.model.last_call import LastCall
 
 #: Properties that carry content; a message has exactly one of them, or ``key``.
 CONTENT_PROPERTIES: Final = ("mime", "mime-base64")
@@ -23,6 +24,10 @@ _find_standard_headers: Final = re.compile(
 ).findall
 #: A line that starts with a missing value, as JavaScript, Java or Python prints it.
 _find_missing_value: Final = re.compile(rb"(?m)^(?:undefined(?![ a-z:])|(?:null|None)\r?$)").search
+
+#: Encodes the ``mime`` property as UTF-8. The copies for all recipients get the same object. A lone surrogate, which
+#: cannot be published, does not raise.
+encode_mime: Final[LastCall[str, bytes]] = LastCall(lambda text: text.encode("utf-8", "replace"))
 
 
 def is_stored(properties: Mapping[str, Any]) -> bool:

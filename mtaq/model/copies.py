@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import binascii
 import re
-import zlib
 from collections.abc import Iterator, Mapping
 from datetime import datetime
 from functools import lru_cache
@@ -26,8 +25,9 @@ from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 import orjson
+from xxhash import xxh3_64
 
-from mtaq.model.codec import decode_content, get_stored_header
+from mtaq.model.codec import decode_content, encode_mime, get_stored_header
 from mtaq.model.errors import BadMessage
 from mtaq.model.identity import derive_id, parse_id_time
 
@@ -168,13 +168,13 @@ def hash_queue_message(amqp_id: str, body: bytes) -> bytes:
 def compute_digest(properties: Mapping[str, Any]) -> str:
     """Return 14 hex digits that depend on the whole content and on the route. ``mime`` may be bytes.
 
-    A CRC is enough for the content, because only the copies under one ``message_id`` are compared.
+    A fast hash is enough, because only the copies under one ``message_id`` are compared.
     """
-    crc = size_bytes = 0
-    for chunk in _iter_content(properties):
-        crc, size_bytes = zlib.crc32(chunk, crc), size_bytes + len(chunk)
     values = {name: properties[name] for name in DIGESTED_PROPERTIES if properties.get(name) is not None}
-    return sha256(f"{crc} {size_bytes} {_to_json(values) if values else ''}".encode()).hexdigest()[:14]
+    digest = xxh3_64(f"{_to_json(values) if values else ''}\0".encode())
+    for chunk in _iter_content(properties):
+        digest.update(chunk)
+    return digest.hexdigest()[:14]
 
 
 def compute_checksum(properties: Mapping[str, Any]) -> str:
@@ -218,7 +218,8 @@ def _read_header_section(properties: Mapping[str, Any]) -> str:
         except (BadMessage, ValueError, TypeError, KeyError):
             return ""
     if isinstance(content, bytes):
-        content = content[:_MAX_HEADER_CHARS].decode(errors="replace")
+        end = content.find(b"\r\n\r\n", 0, _MAX_HEADER_CHARS)
+        content = content[: _MAX_HEADER_CHARS if end < 0 else end + 4].decode(errors="replace")
     if not isinstance(content, str) or content.startswith(("\n", "\r\n")):
         return ""
     blank_line = _find_blank_line(content, 0, _MAX_HEADER_CHARS)
@@ -237,7 +238,7 @@ def _iter_content(properties: Mapping[str, Any]) -> Iterator[bytes]:
     content = properties.get("mime")
     if isinstance(content, str):
         for start in range(0, len(content), _HASH_CHUNK_CHARS):
-            yield content[start : start + _HASH_CHUNK_CHARS].encode(errors="replace")
+            yield encode_mime.call(content[start : start + _HASH_CHUNK_CHARS])
     elif content is not None:
         yield content if isinstance(content, bytes) else _to_json(content).encode()
     else:

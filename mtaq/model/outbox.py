@@ -22,6 +22,7 @@ from mtaq.model.codec import (
     decode_content,
     describe_json_type,
     encode_content,
+    encode_mime,
     get_stored_header,
     is_fragment,
     is_stored,
@@ -79,7 +80,7 @@ def parse_outbox_properties(properties: dict[str, Any]) -> OutboxMessage:
     mime_structure = mime if isinstance(mime, dict) else None
     key = None
     if isinstance(mime, str):
-        content = mime.encode()
+        content = encode_mime.call(mime)
     elif is_stored(properties):
         content, key = _parse_stored_content(properties)
     else:
