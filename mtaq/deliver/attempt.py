@@ -34,6 +34,7 @@ from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.feedback.tokens import mask_return_paths
 from mtaq.model.errors import BadMessage, ClaimConflict, OutOfFiles, ShuttingDown, StoreError
+from mtaq.model.last_call import LastCall
 from mtaq.model.message import OutboxMessage
 from mtaq.model.parking import Postponed
 from mtaq.model.records import replace
@@ -57,6 +58,8 @@ _INTERNAL_ERROR: Final = AttemptResult(
     status="4.3.0",
     description="internal error; see the mtaq log for details",
 )
+
+_has_long_line: Final = LastCall(has_long_line)
 
 
 def required_tls_level(
@@ -193,16 +196,21 @@ class AttemptRunner:
         message, rules, domain = attempt.message, self._delivery_rules.rules, transaction.forward_paths[0].domain
         attempt.site, attempt.route_name = "", None if rule is None else rule.name
         try:
-            find_route = partial(self._router.route, domain, message.smarthost, rule)
-            route = await self._lookup_limiter.run(domain, find_route, attempt.parked)
+            route: Route | Postponed | None = self._router.find_configured_route(domain, message.smarthost, rule)
+            if route is None:
+                find_route = partial(self._router.route, domain, None, rule)
+                route = await self._lookup_limiter.run(domain, find_route, attempt.parked)
             if isinstance(route, Postponed):
                 return route
             attempt.site = route.site
             transaction = await self._prepare_transaction(attempt, transaction, route, rule)
             rule_level = tls_level(rules, DeliveryPath(domain, route.site)) if rules.tables else None
             level = required_tls_level(message, route, self._options.current, rule_level)
-            find_requirement = partial(self._tls.build_requirement, transaction, route, level)
-            tls_requirement = await self._lookup_limiter.run(domain, find_requirement, attempt.parked)
+            if self._tls.needs_lookups(route):
+                find_requirement = partial(self._tls.build_requirement, transaction, route, level)
+                tls_requirement = await self._lookup_limiter.run(domain, find_requirement, attempt.parked)
+            else:
+                tls_requirement = await self._tls.build_requirement(transaction, route, level)
             if isinstance(tls_requirement, Postponed):
                 return tls_requirement
             result = await self._sources.send(attempt, transaction, route, tls_requirement)
@@ -226,7 +234,8 @@ class AttemptRunner:
             transaction = replace_sender(transaction, rule.replace_sender)
         if route.is_lmtp and transaction.requiretls:  # final delivery: no further hop has to honor it
             transaction = replace(transaction, requiretls=False)
-        if transaction.stored is None and transaction.body != "binarymime" and has_long_line(transaction.content):
+        is_text_in_memory = transaction.stored is None and transaction.body != "binarymime"
+        if is_text_in_memory and _has_long_line.call(transaction.content):
             transaction = await self._fold_long_lines(transaction, message)
         sender = transaction.reverse_path
         if (feedback := self._feedback) is not None:

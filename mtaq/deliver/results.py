@@ -85,6 +85,8 @@ class ResultPublisher:
         message = claimed_message.message
         if outcome.changes:
             message = apply_outbox_changes(message, outcome.changes)
+        if self._names.results and not message.queues:
+            return True
         return bool(self._result_queues(message, outcome)) or is_undeliverable_bounce(message, outcome)
 
     async def publish_outcome(self, claimed_message: ClaimedMessage, outcome: Outcome) -> None:

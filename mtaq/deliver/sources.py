@@ -158,7 +158,7 @@ class SourceRotation:
                 if not isinstance(job_result, AttemptResult):
                     return job_result
                 result = job_result
-                if tls.is_reportable and result.peer is not None:
+                if tls.is_reportable and result.peer is not None and result.peer.sessions:
                     self._tls.report_sessions(domain, result.peer.sessions)
                 if result.result == "accepted":
                     self._accounts.blocked_senders.pop(route.name, None)

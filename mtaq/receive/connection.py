@@ -173,7 +173,7 @@ class SmtpConnection(asyncio.Protocol):
                 self.send_replies()
             else:
                 break
-        if session.has_replies:
+        if session.replies:
             self._connections.send_replies(self)
         if self._task is None and (session.content is not None or self._memory_lease.held_bytes):
             self._reserve_memory()
@@ -214,7 +214,7 @@ class SmtpConnection(asyncio.Protocol):
 
     def send_replies(self) -> None:
         """Write the pending replies."""
-        if self.session.has_replies and self.transport is not None and not self.transport.is_closing():
+        if self.session.replies and self.transport is not None and not self.transport.is_closing():
             self.transport.write(self.session.data_to_send())
             progress = self.progress
             progress.last_activity_at = progress.replied_at = self._loop.time()
@@ -452,7 +452,7 @@ class SmtpConnection(asyncio.Protocol):
         if self.transport.is_closing():
             if self.progress.is_close_overdue(now):
                 self.abort()
-        elif not self.session.has_replies and (reason := self.progress.timeout_reason(now, self.policy.options)):
+        elif not self.session.replies and (reason := self.progress.timeout_reason(now, self.policy.options)):
             self.close_reason = reason
             self.progress.last_activity_at = self.progress.replied_at = now
             self.finish(codes.TIMEOUT)

@@ -95,7 +95,7 @@ class ContentProperties(NamedTuple):
             return {}
         try:
             decoded_value = {
-                name.decode(errors="replace"): decode_scalar(value) for name, value in read_table(self.table)
+                name.decode("utf-8", "replace"): decode_scalar(value) for name, value in read_table(self.table)
             }
         except ValueError:
             return {}
@@ -207,47 +207,43 @@ def read_routing_key(payload: bytes) -> str:
 
 def read_properties(payload: bytes) -> ContentProperties:
     """Decode a content header."""
+    flags: int
     _, _, size_bytes, flags = _CONTENT_HEADER.unpack_from(payload)
-    offset = _CONTENT_HEADER.size
-    strings: dict[int, str] = {}
+    offset: int = _CONTENT_HEADER.size
+    content_encoding = correlation_id = message_id = message_type = ""
     table, priority, timestamp = b"", 0, 0
-    for flag in _PARSED_FLAGS:
-        if not flags & flag:
-            continue
-        if flag == _HEADERS:
-            end = offset + _UINT32.size + _UINT32.unpack_from(payload, offset)[0]
-            table = payload[offset:end]
-        elif flag == _DELIVERY_MODE:
-            end = offset + 1
-        elif flag == _PRIORITY:
-            end = offset + 1
-            priority = payload[offset]
-        elif flag == _TIMESTAMP:
-            end = offset + _LONGLONG.size
-            timestamp = _LONGLONG.unpack_from(payload, offset)[0]
-        else:
-            end = offset + 1 + payload[offset]
-            strings[flag] = payload[offset + 1 : end].decode(errors="replace")
-        offset = end
-    get_string = strings.get
+    if flags & _CONTENT_TYPE:
+        offset += 1 + payload[offset]
+    if flags & _CONTENT_ENCODING:
+        content_encoding, offset = _read_short_string(payload, offset)
+    if flags & _HEADERS:
+        end = offset + _UINT32.size + _UINT32.unpack_from(payload, offset)[0]
+        table, offset = payload[offset:end], end
+    if flags & _DELIVERY_MODE:
+        offset += 1
+    if flags & _PRIORITY:
+        priority, offset = payload[offset], offset + 1
+    if flags & _CORRELATION_ID:
+        correlation_id, offset = _read_short_string(payload, offset)
+    if flags & _REPLY_TO:
+        offset += 1 + payload[offset]
+    if flags & _EXPIRATION:
+        offset += 1 + payload[offset]
+    if flags & _MESSAGE_ID:
+        message_id, offset = _read_short_string(payload, offset)
+    if flags & _TIMESTAMP:
+        timestamp, offset = _LONGLONG.unpack_from(payload, offset)[0], offset + _LONGLONG.size
+    if flags & _TYPE:
+        message_type, offset = _read_short_string(payload, offset)
     return ContentProperties(
-        size_bytes=size_bytes,
-        content_encoding=get_string(_CONTENT_ENCODING, ""),
-        table=table,
-        amqp_priority=priority,
-        correlation_id=get_string(_CORRELATION_ID, ""),
-        message_id=get_string(_MESSAGE_ID, ""),
-        type=get_string(_TYPE, ""),
-        timestamp=timestamp,
-        payload=payload,
+        size_bytes, content_encoding, table, priority, correlation_id, message_id, message_type, timestamp, payload
     )
 
 
-#: The properties we need, plus the earlier ones that must be skipped.
-_PARSED_FLAGS: Final = (
-    _CONTENT_TYPE, _CONTENT_ENCODING, _HEADERS, _DELIVERY_MODE, _PRIORITY, _CORRELATION_ID, _REPLY_TO, _EXPIRATION,
-    _MESSAGE_ID, _TIMESTAMP, _TYPE,
-)  # fmt: skip
+def _read_short_string(payload: bytes, offset: int) -> tuple[str, int]:
+    """Return the string at *offset*, and the offset after it."""
+    end = offset + 1 + payload[offset]
+    return payload[offset + 1 : end].decode("utf-8", "replace"), end
 
 
 def read_table(table: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -209,8 +209,6 @@ class Router:
     async def route(self, domain: str, smarthost: Smarthost | None = None, rule: RouteRule | None = None) -> Route:
         """Return the route to *domain* (normalized as in ``Address``).
 
-        With an SMTP sink, each domain is its own site and no DNS query is made, so tests do not depend on DNS.
-
         Args:
             smarthost: The message's own smarthost, which takes precedence.
             rule: The result of ``select``; defaults to ``default_rule``.
@@ -218,6 +216,16 @@ class Router:
         Raises:
             HostFailure: The domain has no mail server, or DNS timed out.
             OutOfFiles: No file descriptor is available for the query.
+        """
+        rule = rule or self.default_rule
+        if (route := self.find_configured_route(domain, smarthost, rule)) is not None:
+            return route
+        return _build_mx_route(await self._lookup_mx(domain), self.options.current.delivery_port, rule.security)
+
+    def find_configured_route(self, domain: str, smarthost: Smarthost | None, rule: RouteRule | None) -> Route | None:
+        """Like ``route``, but return ``None`` if that needs the domain's MX records.
+
+        With an SMTP sink, each domain is its own site and no DNS query is made, so tests do not depend on DNS.
         """
         if smarthost is not None:
             return _build_message_route(smarthost)
@@ -231,9 +239,7 @@ class Router:
             address = domain[1:-1].removeprefix("IPv6:")
             return Route(address, (MxHost(0, address),), options.delivery_port, security=security)
         override = dns_override(self._rules, domain)
-        if override is not None:
-            return _build_override_route(override, options.delivery_port, security)
-        return _build_mx_route(await self._lookup_mx(domain), options.delivery_port, security)
+        return None if override is None else _build_override_route(override, options.delivery_port, security)
 
     def _get_smarthost_route(self, rule: RouteRule) -> Route:
         cached_entry = self._smarthost_routes.get(rule.name)

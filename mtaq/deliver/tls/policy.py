@@ -17,6 +17,7 @@ import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import lru_cache
 from typing import Final, Literal
 
 from mtaq.config import Security, TlsPolicyName
@@ -45,7 +46,9 @@ TLSA_PREFETCH_TIMEOUT_S: Final = 10.0
 #: Maximum domains that one session is reported for.
 MAX_DOMAINS: Final = 1_000
 
-_TLS_REQUIRED_HEADER: Final = re.compile(rb"^tls-required[ \t]*:", re.IGNORECASE | re.MULTILINE)
+_TLS_REQUIRED_HEADER: Final = re.compile(rb"\n(?i:tls-required)[ \t]*:")  # a leading literal is found much faster
+#: Cached, because each hostname would otherwise raise three exceptions per message.
+_is_ip: Final = lru_cache(maxsize=4096)(is_ip)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,7 +133,7 @@ class TlsPlan:
 
 def ignores_policies(content: bytes) -> bool:
     """Return whether ``TLS-Required: No`` asks us to ignore the recipient's TLS policies (RFC 8689 §5)."""
-    if _TLS_REQUIRED_HEADER.search(content, 0, header_end(content)) is None:
+    if _TLS_REQUIRED_HEADER.search(b"\n" + content[: header_end(content)]) is None:
         return False
     values = [
         field.value.lower() for field in iter_fields(content, unlimited=True) if field.name.lower() == b"tls-required"
@@ -189,6 +192,10 @@ class TlsPolicies:
         self._sts = sts
         self._on_session = on_session
 
+    def needs_lookups(self, route: Route) -> bool:
+        """Return whether ``build_requirement`` may have to wait for DNS or an MTA-STS policy."""
+        return self._resolver is not None and not route.is_configured
+
     async def build_requirement(self, transaction: Transaction, route: Route, level: TlsRuleSecurity) -> TlsRequirement:
         """Return the TLS requirement of *transaction* on *route*.
 
@@ -198,7 +205,7 @@ class TlsPolicies:
         dane_only = level == "dane-only"
         security: Security = "required" if level == "dane-only" else level
         resolver, requiretls, domain = self._resolver, transaction.requiretls, transaction.forward_paths[0].domain
-        is_address_literal = not route.hosts or (not route.is_configured and is_ip(route.hosts[0].name))
+        is_address_literal = not route.hosts or (not route.is_configured and _is_ip(route.hosts[0].name))
         if resolver is None or is_address_literal:
             return TlsRequirement(
                 security=security, dane_only=dane_only, requiretls=requiretls, mx_is_trusted=requiretls

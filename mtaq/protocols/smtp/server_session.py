@@ -76,6 +76,7 @@ class ServerSession:
         options: The current options; see ``reconfigure``.
         state: The input state. Once ``finished``, the caller flushes the replies and closes the connection.
         pending_event: The event waiting for ``answer``, if any.
+        replies: The encoded replies that wait for ``data_to_send``. Read-only.
         must_send: Whether processing is paused until ``data_to_send`` drains the reply queue.
         helo: The client's EHLO or HELO name; initially empty.
         esmtp: Whether the client used EHLO.
@@ -91,6 +92,7 @@ class ServerSession:
         self.options = options
         self.state: State = "greeting"
         self.pending_event: Event | None = None
+        self.replies: list[bytes] = []
         self.must_send = False
         self.helo = ""
         self.esmtp = False
@@ -101,7 +103,6 @@ class ServerSession:
         self.final_reply: Reply | None = None
         self.rejected_commands: tuple[tuple[bytes, Reply], ...] = ()
         self._input = InputBuffer(options.max_line_bytes)
-        self._replies: list[bytes] = []
         self._error_count = 0
         self._ignore_pipelined_errors = False  # commands pipelined after a rejection are not errors
         self._is_helo_invalid = False  # the EHLO name was not a valid hostname
@@ -136,7 +137,7 @@ class ServerSession:
         buffer = self._input
         result: Event | Reply | None
         while self.pending_event is None and buffer.data:
-            if len(self._replies) >= MAX_QUEUED_REPLIES:
+            if len(self.replies) >= MAX_QUEUED_REPLIES:
                 self.must_send = True
                 return None
             if self.content is not None and self.state == "content":
@@ -241,8 +242,8 @@ class ServerSession:
 
     def data_to_send(self) -> bytes:
         """Remove and return all queued replies, for a single write (RFC 2920 §3.2)."""
-        data = b"".join(self._replies)
-        self._replies.clear()
+        data = b"".join(self.replies)
+        self.replies.clear()
         self.must_send = False
         return data
 
@@ -257,11 +258,6 @@ class ServerSession:
         self._end_transaction()
 
     @property
-    def has_replies(self) -> bool:
-        """Whether replies are waiting to be sent."""
-        return bool(self._replies)
-
-    @property
     def buffered_bytes(self) -> int:
         """The amount of unprocessed input, for flow control."""
         return len(self._input.data) - self._input.position
@@ -269,7 +265,7 @@ class ServerSession:
     # Replies
 
     def _queue_reply(self, answer: Reply) -> None:
-        self._replies.append(answer.wire)
+        self.replies.append(answer.wire)
 
     def _count_error(self, answer: Reply) -> Reply:
         """Count a bad command and return the given reply, or end the session if the error limit is exceeded."""
