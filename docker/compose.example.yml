@@ -46,7 +46,7 @@ services:
     volumes: ["./local/node:/app/scripts:ro,z"]
 
   # Mail submission with SMTP AUTH, on ports 587 (STARTTLS) and 465 (implicit TLS) of all of the host's addresses.
-  # Their settings go in mtaq.conf, so that the console sees the certificate too and can warn before it expires.
+  # Their settings go in mtaq.conf; see docs/guide/docker.md.
   receive:
     ports: ["587:2587", "465:2465"]
 
