@@ -337,7 +337,7 @@ class EditableMessage(MessageContent):
             advice = "use message.subject, message.headers or another attribute"
             problem = f'changing message["extracted"]["{names[0]}"] has no effect on the mail; {advice}'
             self._report_no_effect(TypeError, problem, stacklevel=5)
-        if any(_list_state(mail) != state for mail, state in self._emails):
+        if self._emails and any(_list_state(mail) != state for mail, state in self._emails):
             advice = (
                 "assign message.content = mail.as_bytes(), or change a copy.deepcopy() if it is for another purpose"
             )

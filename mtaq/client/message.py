@@ -26,6 +26,7 @@ from mtaq.model.copies import (
     derive_copy_id,
     format_amqp_id,
     identify,
+    snapshot_mail,
     update_amqp_id,
 )
 from mtaq.model.errors import BadMessage
@@ -70,19 +71,22 @@ class Message(EditableMessage):
     Under ``mtaq script``, ``handle`` gets a ``ScriptMessage``, which needs no block.
     """
 
+    # These are not set in the constructor, because every assignment goes through ``__setattr__``.
+    _is_settled = False
+    _in_with_block = False
+    _decision: ScriptDecision | None = None
+    _bcc_addresses: tuple[str, ...] = ()
+    _are_decisions_encoded = False
+
     def __init__(self, consumed: QueueDelivery, properties: dict[str, Any], failed: FailureHandler) -> None:
         self.consumed = consumed
         self._properties = properties
         #: The AMQP ``message_id`` to keep when the message is retried or dead-lettered.
         self.amqp_id = self.origin or str(uuid.uuid4())
         self._identity = identify(self.amqp_id, consumed.body, properties)  # before the script changes anything
+        self._received_mail = snapshot_mail(properties)
         self._on_failure = failed
-        self._is_settled = False
-        self._in_with_block = False
         self._pending_forwards: list[Publication] = []
-        self._decision: ScriptDecision | None = None
-        self._bcc_addresses: tuple[str, ...] = ()
-        self._are_decisions_encoded = False
         self._first_recipients: dict[str, Any] = {}  # by queue
         self.outbox = "outbox"  #: the queue that decisions and Bcc copies are published to
         self._publish_counts: dict[tuple[str, str, str], int] = {}
@@ -352,10 +356,13 @@ class Message(EditableMessage):
         """
         identity, consumed = self._identity, self.consumed
         properties = self._properties if properties is None else properties
-        checksum = compute_checksum(properties)
+        if self._received_mail is not None and snapshot_mail(properties) == self._received_mail:
+            checksum, digest = identity.checksum, identity.digest
+        else:
+            checksum, digest = compute_checksum(properties), compute_digest(properties) if identity.digest else ""
         is_legacy = needs_legacy_copy_ids(consumed, self.amqp_id, identity)
         # Without a digest, mtaq 0.3 may have queued it, and a script of that version may have forwarded it already.
-        step = COPIED_STEP + compute_digest(properties) if identity.has_digest else ""
+        step = COPIED_STEP + digest if digest else ""
         sender, recipient = str(properties.get("envelope") or ""), str(properties.get("recipient") or "")
         destination = (queue, sender, recipient if is_legacy else checksum + step)
         number = self._publish_counts[destination] = self._publish_counts.get(destination, 0) + 1

@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 from xxhash import xxh3_64
 
-from mtaq.model.codec import decode_content, encode_mime, get_stored_header
+from mtaq.model.codec import CONTENT_PROPERTIES, STORED_PROPERTIES, decode_content, encode_mime, get_stored_header
 from mtaq.model.errors import BadMessage
 from mtaq.model.identity import derive_id, parse_id_time
 
@@ -43,6 +43,9 @@ DEAD_STEP: Final = "dl"
 FOLLOW_UP_STEP: Final = "0" * 16
 #: The properties, other than the content itself, that decide what is sent and by which route.
 DIGESTED_PROPERTIES: Final = ("headers", "data", "inlinecss", "smarthost", "route", "pool", "ips")
+#: Everything that the checksum and the digest depend on.
+_MAIL_PROPERTIES: Final = ("envelope", "recipient", *CONTENT_PROPERTIES, *STORED_PROPERTIES, *DIGESTED_PROPERTIES)
+_IMMUTABLE_TYPES: Final = frozenset((str, type(None)))
 
 #: A message with a longer header section is compared by its whole content.
 _MAX_HEADER_CHARS: Final = 32_768
@@ -70,6 +73,7 @@ class CopyIdentity(NamedTuple):
             deliberate repetition.
         step: The step in the ``message_id``.
         former_key: The key that mtaq 0.3 gave this message, if it may have queued it and that key was different.
+        digest: That of the message as it is, if the step has one; see ``compute_digest``.
     """
 
     id: str
@@ -79,11 +83,7 @@ class CopyIdentity(NamedTuple):
     is_issued_by_mtaq: bool = False
     step: str = ""
     former_key: bytes = b""
-
-    @property
-    def has_digest(self) -> bool:
-        """Whether the step ends with a digest; see ``compute_digest``."""
-        return _has_digest(self.step) is not None
+    digest: str = ""
 
     @property
     def arrived_at(self) -> datetime | None:
@@ -103,7 +103,7 @@ def identify(amqp_id: str, body: bytes, properties: Mapping[str, Any]) -> CopyId
         original_checksum, step, copy_id, parent_id = checksum, "", derive_copy_id("", key), find_parent_id(properties)
     else:
         original_checksum, step, copy_id, parent_id = match.groups()
-    changed_digest = ""
+    digest = changed_digest = ""
     if _has_digest(step) is not None:
         if (digest := compute_digest(properties)) != step[2:]:
             key, changed_digest = sha256(key + digest.encode()).digest(), digest
@@ -111,7 +111,7 @@ def identify(amqp_id: str, body: bytes, properties: Mapping[str, Any]) -> CopyId
         key, former_key = sha256(key + compute_digest(properties).encode()).digest(), key
     if checksum != original_checksum or changed_digest:
         copy_id, parent_id = derive_copy_id(copy_id, (checksum + changed_digest).encode()), copy_id
-    return CopyIdentity(copy_id, parent_id, checksum, key, True, step, former_key)
+    return CopyIdentity(copy_id, parent_id, checksum, key, True, step, former_key, digest)
 
 
 def identify_body(amqp_id: str, body: bytes) -> CopyIdentity:
@@ -163,6 +163,12 @@ def hash_queue_message(amqp_id: str, body: bytes) -> bytes:
     digest = sha256(amqp_id.encode() + b"\0")
     digest.update(body)
     return digest.digest()
+
+
+def snapshot_mail(properties: Mapping[str, Any]) -> list[Any] | None:
+    """Return a value that stays equal only while the checksum and the digest do; ``None`` if that is hard to tell."""
+    values = [properties.get(name) for name in _MAIL_PROPERTIES]
+    return values if _IMMUTABLE_TYPES.issuperset(map(type, values)) else None
 
 
 def compute_digest(properties: Mapping[str, Any]) -> str:

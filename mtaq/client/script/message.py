@@ -29,6 +29,7 @@ class ScriptMessage(Message):
     """
 
     is_strict = True
+    _in_with_block = True
 
     def __init__(
         self, consumed: QueueDelivery, properties: dict[str, Any], failed: FailureHandler, *, is_delivered: bool
@@ -36,7 +37,6 @@ class ScriptMessage(Message):
         super().__init__(consumed, properties, failed)
         self._is_delivered = is_delivered
         self._new_mail: list[Publication] = []
-        self._in_with_block = True
 
     def forward(
         self, queue: str | None = None, *, delay: float | timedelta = 0.0, priority: int | None = None

@@ -85,3 +85,25 @@ def test_mail_imported_after_a_cancellation_stays_uncancelled_when_script_forwar
     assert (
         copy.headers[IMPORT_HEADER.name] == "import-1"
     )  # or the journal would drop it as a duplicate of the failed copy
+
+
+@pytest.mark.parametrize("received", [MAIL, MAIL | {"headers": {"prepend": {"X-A": "1"}}, "ips": ["192.0.2.1"]}])
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda message: None,
+        lambda message: message.update(recipient="ann@example.com"),
+        lambda message: message.update(envelope=""),
+        lambda message: message.update(mime=MAIL["mime"].replace("Signed", "Sealed")),
+        lambda message: message.update(route="backup"),
+        lambda message: message.setdefault("ips", []).append("192.0.2.2"),
+        lambda message: message.setdefault("headers", {}).update(replace={"Subject": "other"}),
+    ],
+)
+def test_amqp_id_of_copy_matches_its_body_after_any_change(received, change):
+    queued = encode_new_message(received, new_copy_id())
+    message = consume(queued.publish_id, queued.body)
+    change(message)
+    encoded = message.encode("outbox")
+    copy = identify_body(encoded.publish_id, encoded.body)
+    assert encoded.publish_id == f"mtaq/{copy.checksum}/cp{copy.digest}/{copy.id}/{message.copy_id}"
