@@ -11,19 +11,10 @@ from typing import Any, Literal, Self, cast, get_args
 from mtaq.client.message import Message
 from mtaq.model.amqp_headers import OUTCOME_HEADER
 from mtaq.model.errors import BadMessage
-from mtaq.model.script_decision import RESERVED_PROPERTIES
+from mtaq.model.known_properties import KNOWN_PROPERTIES
 from mtaq.model.times import parse_time
 
 State = Literal["delivered", "deferred", "failed"]
-
-#: Top-level JSON properties defined by mtaq; all others are custom properties.
-KNOWN_PROPERTIES = frozenset((
-    "body", "checks", "connection", "data", "delayed", "dkim", "dsn", "envelope", "extracted", "headers", "hostname",
-    "idempotency-key", "inlinecss", "ips", "keepmime", "key", "maxattempts", "maxdelivertime", "message-id", "mime",
-    "mime-base64", "nextattempt", "pool", "priority", "queues", "received", "recipient", "refused", "requiretls",
-    "results", "retries", "security", "seen", "size", "smarthost", "smtputf8", "spool", "tags",
-    "mime-header", "mime-header-base64", "idempotency-scope", "copy-id", "parent-copy-id", *RESERVED_PROPERTIES,
-))  # fmt: skip
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,8 +9,8 @@ from typing import Any, Literal, NamedTuple, Self
 
 import orjson
 
-from mtaq.client.results import KNOWN_PROPERTIES
 from mtaq.model.amqp_headers import OUTCOME_HEADER
+from mtaq.model.known_properties import KNOWN_PROPERTIES
 from mtaq.model.queue_message import RESULT_TYPE, QueueMessage
 from mtaq.model.times import format_time
 from mtaq.protocols.reports.categories import ADDRESS

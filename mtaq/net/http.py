@@ -13,13 +13,14 @@ import logging
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 from urllib.parse import SplitResult, quote, unquote, urlsplit
-
-import h11
 
 from mtaq.net.streams import open_stream, resolve_tls_context, system_context
 from mtaq.version import __version__
+
+if TYPE_CHECKING:
+    import h11
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 #: The limit for everything that precedes the body, including interim responses.
@@ -143,6 +144,8 @@ def _encode_credentials(parts: SplitResult) -> str:
 
 def _build_request_head(method: str, parts: SplitResult, headers: Mapping[str, str]) -> h11.Request:
     """Validate the request before connecting, which httpcore2 would do afterwards."""
+    import h11
+
     fields = {
         "Host": parts.netloc.rpartition("@")[2],
         "User-Agent": f"mtaq/{__version__}",

@@ -10,9 +10,6 @@ import contextlib
 import socket
 from dataclasses import dataclass, field
 
-from python_socks import ProxyError, ProxyType
-from python_socks.async_.asyncio import Proxy
-
 from mtaq.model.errors import is_out_of_files
 from mtaq.net.connect import TcpStream, connect_by_name
 
@@ -45,6 +42,9 @@ async def connect_through_proxy(
         ProxyUnavailable: The proxy itself failed.
         OSError: The proxy could not connect to *address*, or no file descriptor is available.
     """
+    from python_socks import ProxyError, ProxyType  # slow to import, and few relays use a proxy
+    from python_socks.async_.asyncio import Proxy
+
     client = Proxy(ProxyType.SOCKS5, proxy.host, proxy.port, proxy.username, proxy.password)
     try:
         sock = await client.connect(address, port, timeout=timeout_s)

@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mtaq.broker.health import BrokerHealth, connect_with_retry
 from mtaq.broker.port import Broker
@@ -17,7 +17,6 @@ from mtaq.config.logins import AuthBackendConfig
 from mtaq.config.process import GRACE_S
 from mtaq.feedback.incoming import IncomingFeedback
 from mtaq.feedback.service import FeedbackService
-from mtaq.feedback.unsubscribe import UnsubscribeEndpoint
 from mtaq.feedback.unverified import UnverifiedLinker
 from mtaq.hooks.loading import HookRegistry
 from mtaq.limits.counters import CountTable, uptime_s
@@ -27,12 +26,10 @@ from mtaq.model.queue_message import BrokerState
 from mtaq.model.times import utc_now
 from mtaq.net.addresses import list_host_ips
 from mtaq.net.certificates import ServerTls, TlsOptions, tls_options
-from mtaq.net.http_server import HttpServer
 from mtaq.net.listeners import Listener
 from mtaq.protocols.dns.resolver import create_resolver
 from mtaq.receive.auth.authenticator import Authenticator
 from mtaq.receive.auth.build import build_authenticator
-from mtaq.receive.checks import CheckRunner
 from mtaq.receive.clients import WINDOW_S as ABUSE_WINDOW_S
 from mtaq.receive.connection_services import ServerResources
 from mtaq.receive.domains import DomainCheck
@@ -52,6 +49,10 @@ from mtaq.storage.content.store import open_message_store
 from mtaq.storage.stores import open_stores
 from mtaq.telemetry.event_types import LOGIN_BACK_END_LOST, SPAM_FILTER_LOST
 from mtaq.telemetry.events import EventLog
+
+if TYPE_CHECKING:  # imported only if the configuration uses them
+    from mtaq.net.http_server import HttpServer
+    from mtaq.receive.checks import CheckRunner
 
 
 def local_authserv_ids(settings: Settings) -> frozenset[str]:
@@ -95,7 +96,7 @@ class ReceiveWorker:
         uses_store = settings.storage.storage_policy in ("in", "all")
         self._store = open_message_store(settings.storage) if uses_store else None
         self._feedback = FeedbackService(settings, self._broker, events, utc_now, self._state)
-        self._http_server = HttpServer(UnsubscribeEndpoint(self._feedback, self._rates).handle)
+        self._http_server = self._build_http_server() if self._http_listeners else None
         self._hooks: HookRegistry | None = None
         self._check_runner: CheckRunner | None = None
         self._spam_filters: dict[tuple[str, int] | str, SpamFilter] = {}
@@ -125,7 +126,6 @@ class ReceiveWorker:
         """Load certificates, hooks and authentication backends. The ports open once the queues are ready."""
         settings, queues = self._settings, self._settings.queues
         self._hooks = HookRegistry(events=self._events)
-        self._check_runner = CheckRunner(self._resolver, events=self._events)
         feedback_address = settings.feedback.feedback_address
         service = SmtpServer(
             IntakeOptions(
@@ -183,8 +183,9 @@ class ReceiveWorker:
         for listener in self._listeners:
             listener.listen()
         self._service.start(self._ports)
-        for listener in self._http_listeners:
-            await self._http_server.start(listener)
+        if self._http_server is not None:
+            for listener in self._http_listeners:
+                await self._http_server.start(listener)
 
     def show(self, topic: str) -> Sequence[Mapping[str, Any]]:
         """Return this process's rows for a ``mtaq show`` topic."""
@@ -207,7 +208,8 @@ class ReceiveWorker:
         """Finish running transactions and close all resources."""
         await self._tasks.stop()
         services = [service for service in (self._spool_watcher, self._service) if service is not None]
-        await asyncio.gather(self._http_server.stop(), *(service.stop(GRACE_S) for service in services))
+        http_stop = [] if self._http_server is None else [self._http_server.stop()]
+        await asyncio.gather(*http_stop, *(service.stop(GRACE_S) for service in services))
         await self._feedback.close()
         if self._hooks is not None:
             await self._hooks.close()
@@ -220,6 +222,12 @@ class ReceiveWorker:
             await self._store.close()
         for table in (self._slots, self._rates, self._abuse_counts):
             table.close()
+
+    def _build_http_server(self) -> HttpServer:
+        from mtaq.feedback.unsubscribe import UnsubscribeEndpoint
+        from mtaq.net.http_server import HttpServer
+
+        return HttpServer(UnsubscribeEndpoint(self._feedback, self._rates).handle)
 
     def _build_port(self, listener: Listener, settings: Settings) -> ListeningPort:
         options = settings.receive(listener.port)
@@ -252,7 +260,7 @@ class ReceiveWorker:
             authenticator=self._get_authenticator(options.smtp_auth),
             hook=hooks.hook(options.smtp_hook, timeout_s=options.smtp_hook_timeout),
             pipeline=hooks.pipeline(options.smtp_pipeline, timeout_s=options.smtp_hook_timeout),
-            checks=self._check_runner,
+            checks=self._get_check_runner() if options.smtp_check else None,
             spam=self._get_spam_filter(options) if "spam" in options.smtp_check else None,
             local_authserv_ids=local_authserv_ids(settings),
             scram_secret=self._secret,
@@ -285,6 +293,14 @@ class ReceiveWorker:
         if options is not None and options not in self._tls_by_options:
             self._tls_by_options[options] = ServerTls(options, events=self._events)
         return None if options is None else self._tls_by_options[options]
+
+    def _get_check_runner(self) -> CheckRunner:
+        """Return the check runner; all ports share its limit on threads."""
+        from mtaq.receive.checks import CheckRunner
+
+        if self._check_runner is None:
+            self._check_runner = CheckRunner(self._resolver, events=self._events)
+        return self._check_runner
 
     def _get_spam_filter(self, options: ReceiveOptions) -> SpamFilter:
         """Return the spam filter client; ports with the same filter share its concurrency limit."""

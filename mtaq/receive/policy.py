@@ -6,6 +6,7 @@ This module does no I/O. A rejection is a ``Reply``, whose text is also the logg
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import TYPE_CHECKING
 
 from mtaq.config import ReceiveOptions
 from mtaq.config.queues import max_content_bytes
@@ -17,10 +18,12 @@ from mtaq.net.addresses import is_internal
 from mtaq.protocols.smtp import codes
 from mtaq.protocols.smtp.server_options import SessionOptions
 from mtaq.receive.auth.authenticator import Authenticator
-from mtaq.receive.checks import CheckRunner
 from mtaq.receive.spam.filter import SpamFilter
 from mtaq.rules.hostnames import Hostnames
 from mtaq.rules.types.block import Block
+
+if TYPE_CHECKING:
+    from mtaq.receive.checks import CheckRunner
 
 #: TLS handshake timeout, unless ``smtp-timeout`` is shorter.
 HANDSHAKE_TIMEOUT_S = 30.0

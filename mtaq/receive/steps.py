@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from mtaq.model.address import Address, address_parts
 from mtaq.protocols.mailauth.authres import format_authres
@@ -21,9 +21,11 @@ from mtaq.protocols.mime.headers import header_end
 from mtaq.protocols.mime.mq_fields import strip_mq_fields
 from mtaq.protocols.mime.received import build_received_header, build_return_path_header
 from mtaq.receive.check_rejection import find_check_rejection
-from mtaq.receive.checks import CheckRunner
 from mtaq.receive.message import MessageRejected, ReceivedMessage, SessionContext
 from mtaq.receive.properties import BadField, extract_properties, extraction_mode, merge_properties
+
+if TYPE_CHECKING:
+    from mtaq.receive.checks import CheckRunner
 
 #: Parsing this much takes about a millisecond; anything larger is parsed in a thread.
 THREAD_THRESHOLD_BYTES: Final = 64 * 1024
