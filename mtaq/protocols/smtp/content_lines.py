@@ -45,12 +45,13 @@ class ContentDecoder:
         """Consume *octets* and return the content decoded so far."""
         if self._is_binary or self.rejection is not None:
             return octets if self.rejection is None else b""
-        data = self._pending_bytes + octets
-        end = data.rfind(b"\n") + 1
-        if not end and len(data) > _MAX_PENDING_BYTES:
-            end = len(data) - data.endswith(b"\r")
-        self._pending_bytes = data[end:]
-        return self._decode_block(data[:end])
+        if end := octets.rfind(b"\n") + 1:
+            block, self._pending_bytes = b"".join((self._pending_bytes, memoryview(octets)[:end])), octets[end:]
+        else:
+            data = self._pending_bytes + octets
+            end = len(data) - data.endswith(b"\r") if len(data) > _MAX_PENDING_BYTES else 0
+            block, self._pending_bytes = data[:end], data[end:]
+        return self._decode_block(block)
 
     def finish(self, octets: bytes) -> bytes:
         """Consume the last octets, excluding the final dot, and return the remaining content."""

@@ -28,8 +28,11 @@ _NUL: Final = 0
 _DOT: Final = 46
 _END_OF_DATA: Final = b"\r\n.\r\n"
 _FINAL_DOT_BYTES: Final = 3
-#: Block size for scans that need a copy; each block is extended to the end of its line.
-_BLOCK_BYTES: Final = 64 * 1024
+#: Lines of equal length, as in base64, are checked in runs of up to this size.
+_MAX_RUN_LINES: Final = 1024
+_MAX_RUN_BYTES: Final = 128 * 1024
+#: Other lines are checked in blocks of this size, each extended to the end of its line.
+_BLOCK_BYTES: Final = 4096
 #: Text near a dot probably has more dots, so this much of it is searched in one call.
 _DOT_WINDOW_BYTES: Final = 2048
 
@@ -39,26 +42,48 @@ _CRS_AND_LF: Final = re.compile(rb"\r+\n")
 
 def has_bare_cr_or_lf(content: bytes) -> bool:
     """Return whether *content* has a CR or LF outside a CRLF (RFC 5321 §2.3.8)."""
-    # Overwriting the CRLFs is twice as fast as removing them, and four times as fast as counting them.
+    # Searching for CR and LF separately is twice as fast as searching for CRLF. Evenly spaced CRLFs can be blanked out
+    # without any search, which is several times faster again.
     start = 0
     while start < len(content):
         end = content.find(b"\n", start + _BLOCK_BYTES) + 1 or len(content)
-        block_without_crlf = content[start:end].replace(b"\r\n", b"  ")
-        if _CR in block_without_crlf or _LF in block_without_crlf:
+        line_bytes = content.find(b"\n", start) + 1 - start
+        if end < len(content) and line_bytes > 2 and (end - start) % line_bytes == 0:
+            line_count = _count_spaced_crlfs(content, start, line_bytes)
+            run_end = start + line_count * line_bytes
+            if run_end >= end:
+                end, run = run_end, bytearray(memoryview(content)[start:run_end])
+                run[line_bytes - 2 :: line_bytes] = run[line_bytes - 1 :: line_bytes] = bytearray(line_count)
+                if _CR not in run and _LF not in run:  # otherwise there may just be shorter lines in between
+                    start = end
+                    continue
+        block = content[start:end]
+        if block.replace(b"\r", b"").replace(b"\n", b"\r\n") != block:
             return True
         start = end
     return False
 
 
+def _count_spaced_crlfs(content: bytes, start: int, spacing_bytes: int) -> int:
+    """Return how many consecutive pieces of *spacing_bytes* from *start* end with CRLF, up to the limits of a run."""
+    end = start + min(_MAX_RUN_LINES * spacing_bytes, _MAX_RUN_BYTES)
+    crs = content[start + spacing_bytes - 2 : end : spacing_bytes]
+    lfs = content[start + spacing_bytes - 1 : end : spacing_bytes]
+    return min(len(crs) - len(crs.lstrip(b"\r")), len(lfs) - len(lfs.lstrip(b"\n")))
+
+
 def has_long_line(content: bytes) -> bool:
     """Return whether any line exceeds 998 octets, excluding CRLF (RFC 5321 §4.5.3.1.6)."""
-    start = 0
+    start = previous_step_bytes = 0
     while len(content) - start > MAX_LINE_BYTES:
         # Every line that ends in this window is short enough, so skip to the last one.
         line_end = content.rfind(b"\r\n", start, start + MAX_LINE_BYTES + 2)
         if line_end < 0:
             return True
-        start = line_end + 2
+        step_bytes, start = line_end + 2 - start, line_end + 2
+        if step_bytes == previous_step_bytes:  # the lines probably have equal lengths, so try all further steps at once
+            start += step_bytes * _count_spaced_crlfs(content, start, step_bytes)
+        previous_step_bytes = step_bytes
     return False
 
 
@@ -174,13 +199,14 @@ class IncomingContent:
 
         After a drain, ``take`` also returns raw octets.
         """
-        octets = self._buffer.getvalue()
-        end = max(len(octets) - self._RETAINED_BYTES, 0)
+        buffer, end = self._buffer, max(self.size_bytes - self._RETAINED_BYTES, 0)
+        buffer.seek(end)
         self._buffer = BytesIO()
-        self.size_bytes = self._buffer.write(octets[end:])
+        self.size_bytes = self._buffer.write(buffer.read())
+        buffer.truncate(end)  # unlike a slice, this copies nothing
         self.drained_bytes += end
         self._limit_bytes -= end
-        return octets[:end]
+        return buffer.getvalue()
 
     def take(self) -> bytes | None:
         """Return the content without copying it, or ``None`` if it was dropped."""

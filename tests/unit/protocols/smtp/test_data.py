@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from mtaq.protocols.smtp.data import (
@@ -85,7 +85,7 @@ def test_bare_cr_or_lf_is_detected_at_block_boundaries(odd: bytes) -> None:
     content = b"x" * 70 + b"\r\n"
     content *= 2000
     assert not has_bare_cr_or_lf(content)
-    block_boundary = 64 * 1024
+    block_boundary = 1024 * 72
     for place in (
         0,
         1,
@@ -98,6 +98,23 @@ def test_bare_cr_or_lf_is_detected_at_block_boundaries(odd: bytes) -> None:
         if after.startswith(b"\n"):  # between CR and LF
             continue
         assert has_bare_cr_or_lf(before + odd + after), place
+
+
+@given(
+    st.lists(st.tuples(st.sampled_from([0, 1, 37, 76, 498, 998, 999, 5000]), st.integers(0, 100_000)), max_size=3),
+    st.lists(st.tuples(st.floats(0, 1), st.sampled_from([b"\r", b"\n", b"\r\n", b"x", b"xx"])), max_size=2),
+)
+@example([(76, 100_000)], [(0.5, b"\r\n")])
+@example([(998, 100_000)], [(0.50998, b"xx")])
+def test_line_checks_are_exact_within_runs_of_equal_lines(runs, overwrites) -> None:
+    octets = bytearray().join((b"x" * length + b"\r\n") * (size // (length + 2)) for length, size in runs)
+    for fraction, replacement in overwrites:
+        place = round(fraction * len(octets))
+        octets[place : place + len(replacement)] = replacement
+    content = bytes(octets)
+    lines = content.split(b"\r\n")
+    assert has_bare_cr_or_lf(content) == any(b"\r" in line or b"\n" in line for line in lines)
+    assert has_long_line(content) == any(len(line) > 998 for line in lines)
 
 
 def test_content_with_crlf_endings_is_not_copied() -> None:
