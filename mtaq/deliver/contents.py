@@ -21,6 +21,7 @@ from mtaq.model.records import replace
 from mtaq.model.stored_key import StoredKey, get_origin_store_id, parse_key
 from mtaq.protocols.mime.headers import body_start
 from mtaq.storage.content.lifetime import find_referenced_names, make_done_note, make_open_note, make_result_note
+from mtaq.storage.content.notes import NoteUpdate, NoteWriter
 from mtaq.storage.content.store import MessageStore
 from mtaq.storage.journal.claimed import ClaimedMessage
 from mtaq.telemetry.event_types import STORE_LOST
@@ -51,13 +52,13 @@ class ContentLoader:
         self._options = options
         self._clock = clock
         self._offload_enabled = store is not None and options.storage_policy in ("out", "all")
-        self._may_write_notes = store is not None and options.storage_policy != "none"
+        self._note_writer = None if store is None or options.storage_policy == "none" else NoteWriter(store)
         self._has_size_limit = options.storage_max_size is not None
         self._shared_bodies: dict[StoredKey, asyncio.Future[StoredBody]] = {}
 
     def needs_notes(self, message: OutboxMessage) -> bool:
         """Return whether *message* gets delivery notes; see ``mtaq.storage.content.lifetime``."""
-        return self._may_write_notes and (self._has_size_limit or message.keep_content) and needs_store(message)
+        return self._note_writer is not None and (self._has_size_limit or message.keep_content) and needs_store(message)
 
     async def note_open(self, claimed: ClaimedMessage) -> None:
         """Protect the stored content of a message, which no scan can see while a worker has it."""
@@ -76,16 +77,9 @@ class ContentLoader:
             await self._update_notes(done_notes, open_notes)
 
     async def _update_notes(self, new_notes: list[str], old_notes: list[str]) -> None:
-        store = self._store
-        assert store is not None
-
-        def update() -> None:
-            for name in new_notes:
-                store.backend.touch(name)
-            store.backend.delete(old_notes)
-
-        with contextlib.suppress(StoreError):  # only delivering can empty a full store, and ``load`` logs an outage
-            await store.run(update)
+        assert self._note_writer is not None
+        if new_notes or old_notes:
+            await self._note_writer.update(NoteUpdate(new_notes, old_notes))
 
     async def load(self, message: OutboxMessage, fallback_id: str) -> OutboxMessage:
         """Prepare a message for sending when its content or template is in the message store.

@@ -90,7 +90,7 @@ class StoreEvictor:
         if (limit_bytes := compute_limit_bytes(options, disk)) is None:
             return None
         measured_at = time.time()
-        size_bytes = sum(item.size_bytes for item in self._store.backend.list_objects())
+        size_bytes = self._store.backend.measure_bytes()
         excess_bytes = size_bytes - START_FRACTION * limit_bytes
         wanted_bytes = size_bytes - TARGET_FRACTION * limit_bytes
         room_bytes = limit_bytes - size_bytes

@@ -41,6 +41,7 @@ _NO_BUCKET_ERRORS = ("NoSuchBucket", "ContainerNotFound", "The specified bucket 
 class BucketBackend:
     """A ``StorageBackend`` for an object storage bucket."""
 
+    max_note_batch = 1  # each note is a round trip, so they are written concurrently
     block_bytes = 1 << 20
 
     def __init__(self, address: StorageAddress, *, timeout_s: float) -> None:
@@ -111,6 +112,11 @@ class BucketBackend:
         with _translate_errors(name):
             self._store.put(_to_object_path(name), b"")
 
+    def rename_empty(self, old_name: str, new_name: str) -> None:
+        """Replace one empty object with another."""
+        self.touch(new_name)
+        self.delete([old_name])
+
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects in batches, ignoring missing ones."""
         remaining_paths = [_to_object_path(name) for name in names]
@@ -118,6 +124,10 @@ class BucketBackend:
             batch, remaining_paths = remaining_paths[:_BATCH_SIZE], remaining_paths[_BATCH_SIZE:]
             with _translate_errors(batch[0]), contextlib.suppress(FileNotFoundError):
                 self._store.delete(batch)
+
+    def measure_bytes(self) -> int:
+        """Return the total size of the objects that mtaq wrote to the bucket."""
+        return sum(item.size_bytes for item in self._iter_objects())
 
     def list_objects(self) -> Iterator[StoredObject]:
         """Yield the objects that mtaq wrote to the bucket, sorted by name."""

@@ -51,6 +51,7 @@ class DirectoryBackend:
     """A ``StorageBackend`` for a directory."""
 
     block_bytes = 1 << 20
+    max_note_batch = 16
 
     def __init__(self, directory: str, depth: int) -> None:
         """Store objects under a directory. *depth* is the number of subdirectory levels used for sharding."""
@@ -128,9 +129,17 @@ class DirectoryBackend:
     def touch(self, name: str) -> None:
         """Create an empty file, or update its modification time."""
         try:
-            Path(self._get_path(name)).touch()
+            os.close(os.open(self._get_path(name), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666))
         except OSError as error:
             raise _to_store_error(error) from error
+
+    def rename_empty(self, old_name: str, new_name: str) -> None:
+        """Rename an empty file, which costs far less than creating one and deleting another."""
+        try:
+            os.rename(self._get_path(old_name), self._get_path(new_name))
+        except OSError:  # the old file may be missing
+            self.touch(new_name)
+            self.delete([old_name])
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete files, ignoring missing ones."""
@@ -140,20 +149,28 @@ class DirectoryBackend:
         except OSError as error:
             raise _to_store_error(error) from error
 
-    def list_objects(self) -> Iterator[StoredObject]:
-        """Yield mtaq's objects sorted by name, deleting stale temporary files along the way."""
+    def measure_bytes(self) -> int:
+        """Return the total size of mtaq's objects."""
         try:
-            yield from self._iter_objects(self._directory, self._depth)
+            return sum(item.size_bytes for item in self._iter_objects(self._directory, self._depth, with_empty=False))
         except OSError as error:
             raise _to_store_error(error) from error
 
-    def _iter_objects(self, directory: str, depth: int) -> Iterator[StoredObject]:
-        with os.scandir(directory) as entries:
-            names = sorted(entry.name for entry in entries)
-        for name in names:
+    def list_objects(self) -> Iterator[StoredObject]:
+        """Yield mtaq's objects sorted by name, deleting stale temporary files along the way."""
+        try:
+            yield from self._iter_objects(self._directory, self._depth, with_empty=True)
+        except OSError as error:
+            raise _to_store_error(error) from error
+
+    def _iter_objects(self, directory: str, depth: int, *, with_empty: bool) -> Iterator[StoredObject]:
+        """Yield the objects below *directory*; the markers and delivery notes only if *with_empty* is set."""
+        for name in sorted(os.listdir(directory)):
+            if not with_empty and name[32:33] == "~":
+                continue
             path = os.path.join(directory, name)
             if depth and len(name) == 2 and os.path.isdir(path):
-                yield from self._iter_objects(path, depth - 1)
+                yield from self._iter_objects(path, depth - 1, with_empty=with_empty)
             elif self._is_managed(directory, name.removeprefix(".")):
                 with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
                     file_stat = os.stat(path)

@@ -44,9 +44,11 @@ class StorageBackend(Protocol):
 
     Attributes:
         block_bytes: The preferred read size.
+        max_note_batch: How many empty objects one thread should write in a row.
     """
 
     block_bytes: int
+    max_note_batch: int
 
     def identity(self) -> bytes:
         """Return a value that is unique to this store, whichever path or URL it is reached by."""
@@ -82,8 +84,14 @@ class StorageBackend(Protocol):
     def touch(self, name: str) -> None:
         """Write an empty object, which need not survive a crash."""
 
+    def rename_empty(self, old_name: str, new_name: str) -> None:
+        """Like ``touch`` for *new_name* and ``delete`` for *old_name*, but the modification time may carry over."""
+
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects, ignoring missing ones."""
+
+    def measure_bytes(self) -> int:
+        """Return the total size of mtaq's objects."""
 
     def list_objects(self) -> Iterator[StoredObject]:
         """Yield mtaq's objects, ordered so that names with a common prefix are adjacent."""

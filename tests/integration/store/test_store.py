@@ -17,7 +17,8 @@ from mtaq.config.storage import parse_storage_address
 from mtaq.model.errors import ContentLost, StoreUnavailable
 from mtaq.model.stored_key import StoredKey, get_origin_store_id
 from mtaq.storage.content.directory import prepare_directory
-from mtaq.storage.content.lifetime import group_entries, make_marker_name
+from mtaq.storage.content.lifetime import group_entries, make_done_note, make_marker_name, make_open_note
+from mtaq.storage.content.notes import NoteUpdate, NoteWriter
 from mtaq.storage.content.store import MessageStore
 from tests.support.s3_server import CannotInstall, S3Server
 
@@ -127,6 +128,38 @@ async def test_store_listing_skips_files_that_mtaq_did_not_write(store: MessageS
     assert (entry.name, entry.size_bytes, entry.unused_since) == (key.name, 3, later)
     store.backend.delete([entry.name, *entry.markers])
     assert list(store.backend.list_objects()) == []
+
+
+# SeaweedFS's WebDAV server dates empty files to 1970, which voids the notes of finished recipients.
+@pytest.mark.parametrize("store", ["folder", "bucket"], indirect=True)
+async def test_concurrent_delivery_notes_are_each_written_before_their_update_returns(store: MessageStore):
+    key, writer = await store.put(b"content"), NoteWriter(store)
+
+    async def deliver(number: int) -> None:
+        open_note = make_open_note(key.name, str(number))
+        if number % 5:  # a note may be missing after a crash
+            await writer.update(NoteUpdate([open_note], []))
+            assert store.backend.size(open_note) == 0
+        await writer.update(NoteUpdate([make_done_note(key, str(number))], [open_note]))
+
+    cancelled = asyncio.create_task(writer.update(NoteUpdate([make_done_note(key, "0")], [])))
+    deliveries = asyncio.gather(*map(deliver, range(20)))
+    await asyncio.sleep(0)
+    cancelled.cancel()
+    await deliveries
+    [entry] = group_entries(store.backend.list_objects())
+    assert entry.notes == {make_done_note(key, str(number)) for number in range(20)}
+    assert store.backend.measure_bytes() == len(b"content")
+
+
+async def test_failed_delivery_note_does_not_affect_the_others_in_its_batch(tmp_path: Path):
+    prepare_directory(tmp_path, tmp_path / "note")
+    store = MessageStore(parse_storage_address(f"dir://{tmp_path}"), timeout_s=60, threads=1)
+    key, writer = await store.put(b"content"), NoteWriter(store)
+    notes = [make_open_note(name, "id") for name in ("missing/directory", key.name)]
+    await asyncio.gather(*(writer.update(NoteUpdate([note], [])) for note in notes))
+    assert [item.name for item in store.backend.list_objects()] == [key.name, notes[1]]
+    await store.close()
 
 
 async def test_store_is_unavailable_while_s3_server_is_down_and_then_recovers(s3: S3Server):
