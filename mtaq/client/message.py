@@ -17,7 +17,15 @@ from mtaq.client.decisions import build_bcc_copy, build_decided_copy
 from mtaq.client.editing import EditableMessage, overridable_property
 from mtaq.client.encoding import correlation_id, encode_json, resolve_priority, to_seconds
 from mtaq.client.forwarding import Publication
-from mtaq.model.amqp_headers import FORWARD, ORIGIN_HEADER, REDELIVERED_HEADER, SCRIPT_HEADER, TRIES_HEADER
+from mtaq.model.amqp_headers import (
+    FORWARD,
+    ORIGIN_HEADER,
+    REDELIVERED_HEADER,
+    REPLACED_KEY_HEADER,
+    SCRIPT_HEADER,
+    TRIES_HEADER,
+)
+from mtaq.model.codec import is_stored
 from mtaq.model.coercion import coerce_address
 from mtaq.model.copies import (
     COPIED_STEP,
@@ -45,6 +53,7 @@ from mtaq.model.script_decision import (
     read_transaction_id,
     to_single_line,
 )
+from mtaq.model.stored_key import is_mtaq_key
 from mtaq.protocols.smtp.grammar import parse_mailbox
 
 _UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
@@ -85,6 +94,7 @@ class Message(EditableMessage):
         self.amqp_id = self.origin or str(uuid.uuid4())
         self._identity = identify(self.amqp_id, consumed.body, properties)  # before the script changes anything
         self._received_mail = snapshot_mail(properties)
+        self._original_key = properties.get("key")
         self._on_failure = failed
         self._pending_forwards: list[Publication] = []
         self._first_recipients: dict[str, Any] = {}  # by queue
@@ -339,6 +349,9 @@ class Message(EditableMessage):
         if self._was_read_from_store and (self._was_edited or self.is_strict or queue == self.outbox):
             inline_properties, properties = properties, self._move_back_to_store(properties)
             amqp_id = amqp_id if properties is inline_properties else update_amqp_id(amqp_id, properties)
+        key = self._original_key
+        if key is not None and is_mtaq_key(key) and not (is_stored(properties) and properties["key"] == key):
+            headers |= REPLACED_KEY_HEADER.write(key)  # so that the store can delete the original early
         return QueueMessage(
             body=encode_json(properties),
             type=OUTBOX_TYPE,

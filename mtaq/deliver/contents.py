@@ -14,11 +14,12 @@ from datetime import datetime
 
 from mtaq.config.storage import StorageOptions
 from mtaq.deliver.attempt_result import AttemptResult, result_from_store_error
+from mtaq.model.amqp_headers import REPLACED_KEY_HEADER
 from mtaq.model.errors import BadMessage, ContentLost, StoreError, StoreUnavailable
 from mtaq.model.message import OutboxMessage, StoredBody
 from mtaq.model.parking import Postponed
 from mtaq.model.records import replace
-from mtaq.model.stored_key import StoredKey, get_origin_store_id, parse_key
+from mtaq.model.stored_key import StoredKey, get_origin_store_id, is_mtaq_key, parse_key
 from mtaq.protocols.mime.headers import body_start
 from mtaq.storage.content.lifetime import find_referenced_names, make_done_note, make_open_note, make_result_note
 from mtaq.storage.content.notes import NoteUpdate, NoteWriter
@@ -56,9 +57,11 @@ class ContentLoader:
         self._has_size_limit = options.storage_max_size is not None
         self._shared_bodies: dict[StoredKey, asyncio.Future[StoredBody]] = {}
 
-    def needs_notes(self, message: OutboxMessage) -> bool:
-        """Return whether *message* gets delivery notes; see ``mtaq.storage.content.lifetime``."""
-        return self._note_writer is not None and (self._has_size_limit or message.keep_content) and needs_store(message)
+    def needs_notes(self, claimed: ClaimedMessage) -> bool:
+        """Return whether a message gets delivery notes; see ``mtaq.storage.content.lifetime``."""
+        if self._note_writer is None or not (self._has_size_limit or claimed.message.keep_content):
+            return False
+        return REPLACED_KEY_HEADER.name in claimed.delivery.headers or needs_store(claimed.message)
 
     async def note_open(self, claimed: ClaimedMessage) -> None:
         """Protect the stored content of a message, which no scan can see while a worker has it."""
@@ -71,7 +74,9 @@ class ContentLoader:
     async def note_finished(self, claimed: ClaimedMessage, key: StoredKey | None) -> None:
         """Record that a message has its final outcome. *key* is the one that it arrived with."""
         message_id = claimed.message.message_id or claimed.identity.id
-        done_notes = [make_done_note(key, message_id)] if key is not None and key.copies else []
+        replaced_key = REPLACED_KEY_HEADER.read(claimed.delivery.headers)
+        keys = [key, parse_key(replaced_key) if is_mtaq_key(replaced_key) else None]
+        done_notes = [make_done_note(key, message_id) for key in keys if key is not None and key.copies]
         open_notes = [make_open_note(name, claimed.identity.id) for name in _list_stored_names(claimed)]
         if self._has_size_limit:
             await self._update_notes(done_notes, open_notes)

@@ -133,7 +133,7 @@ class DeliveryService:
         claim: Claim | None = None
         try:
             claimed_message = self._preparer.read(delivery)
-            if self._content_loader.needs_notes(claimed_message.message):
+            if self._content_loader.needs_notes(claimed_message):
                 await self._content_loader.note_open(claimed_message)
             if claimed_message.may_have_other_key:
                 claimed_message.key = await self._retry(self._journal.choose_key, claimed_message)
@@ -168,7 +168,7 @@ class DeliveryService:
             ShuttingDown: No attempt was made.
         """
         claimed_message = claim.claimed
-        needs_notes, key = self._content_loader.needs_notes(claimed_message.message), claimed_message.message.key
+        needs_notes, key = self._content_loader.needs_notes(claimed_message), claimed_message.message.key
         with claim:
             if claim.needs_lookup() and await self._resume_from_journal(claim):
                 return claimed_message.delivery.ack()
@@ -217,7 +217,7 @@ class DeliveryService:
             await self._retry(claim.record, encode_held_entry(claimed), True)  # or a duplicate would be held again
         else:
             self._logger.log_discarded(claimed, decision.reason)
-            if self._content_loader.needs_notes(claimed.message):
+            if self._content_loader.needs_notes(claimed):
                 await self._content_loader.note_finished(claimed, claimed.message.key)
         return True
 

@@ -215,6 +215,9 @@ ARRIVED_HEADER: Final = IntHeader(
     "When the message entered mtaq, in Unix milliseconds, unless its copy ID has that time")
 CANCELLED_HEADER: Final = CancellationHeader(
     "cancelled-by", _WAITS - {IMPORT}, "The cancellation that found the message in the outbox, and whether to bounce")
+REPLACED_KEY_HEADER: Final = TextHeader(
+    "replaced-key", _WAITS | {RETRY, DEAD_LETTER},
+    "The message store key of the content that a script replaced, which is finished when this copy is")
 REQUEUE_HEADER: Final = FlagHeader("forward", _WAITS - {DELAY}, "Ignore `nextattempt` until the next attempt")
 OUTCOME_HEADER: Final = TextHeader(
     "outcome", _MOVES | {SCRIPT_ERROR, SCRIPT_WAIT}, "On a result: `delivered`, `deferred` or `failed`")

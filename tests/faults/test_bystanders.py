@@ -15,6 +15,7 @@ import sys
 import uuid
 from collections import Counter
 from contextlib import ExitStack
+from datetime import timedelta
 from functools import partial
 from typing import NamedTuple
 
@@ -22,9 +23,12 @@ import pytest
 from aiosmtpd.controller import Controller
 from aiosmtpd.lmtp import LMTP
 
+from mtaq.client.sync import connect
+from mtaq.model.times import format_time, utc_now
+from tests.integration.store.test_large_messages import large_message, run_command, send, start_relay, stored_objects
 from tests.support.cli import run_cli
 from tests.support.dns_thread import running_dns
-from tests.support.instance import ROOT, Relay, free_port, wait_until
+from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
 from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.faults
@@ -306,3 +310,49 @@ def test_good_mail_has_the_same_outcome_alone_and_beside_trouble(backend, batch,
             scenario.verify()
         assert [mail for mail in installation.received if mail.server == "fallback"] == []
         assert installation.relay.events("bug") == []
+
+
+def test_waiting_mail_keeps_its_content_while_finished_mail_is_deleted_early(tmp_path):
+    """The script edits every copy, so each waiting message needs its original, its edited content or both."""
+    sink = Sink(tmp_path)
+    content, waiting = large_message(20_000), ["scheduled", "held", "queued", "redelivered"]
+    with ExitStack() as stack:
+        sink.start()
+        stack.callback(sink.cleanup)
+        relay = start_relay(tmp_path, sink, storage_threshold="10KB", storage_max_size="400KB")
+        stack.callback(relay.cleanup)
+        address, store = relay.options["rabbitmq-address"], relay.options["storage-address"]
+        queues = stack.enter_context(connect(address, storage=store))
+        queues.declare("review")
+        inbox, originals = iter(queues.consume("inbox")), {}
+        for name in (*waiting, *(f"finished{number}" for number in range(5))):
+            send(relay, content + name.encode() + b"\r\n", f"{name}@example.com")
+            message = next(inbox)
+            originals[name] = message["key"][:32]
+            if name == "queued":
+                queues.publish("review", message)
+            message.append("Sent by Example Ltd")
+            if name == "redelivered":
+                queues.publish("outbox", unacknowledged := message)
+                continue
+            with message:
+                if name == "scheduled":
+                    message["nextattempt"] = format_time(utc_now() + timedelta(hours=1))
+                elif name == "held":
+                    message.hold("review")
+                message.forward("outbox")
+
+        def list_originals():
+            names = {path.name for path in stored_objects(tmp_path)}
+            return [name for name, original in originals.items() if original in names]
+
+        wait_until(lambda: len(sink.notes()) == 7 and "finished0" not in list_originals(), "early deletion")
+        assert list_originals()[:4] == waiting
+        unacknowledged.requeue()
+        for message in (next(inbox), next(iter(queues.consume("review")))):
+            with message:
+                assert message.content.endswith(message.recipient.partition("@")[0].encode() + b"\r\n")
+        run_command(relay, "flush", "--cause", "scheduled")
+        run_command(relay, "release", relay.events("message.held")[0]["message_id"])
+        wait_until(lambda: len(sink.notes()) == 9, "the scheduled and the held message")
+        assert all(arrived.endswith(b"Sent by Example Ltd\r\n") for arrived in sink.contents())

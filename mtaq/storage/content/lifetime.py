@@ -12,7 +12,8 @@ Delivery workers leave *delivery notes*, which are empty objects too. Early dele
 ``NAME~open~COPY``
     A worker has seen this copy of the message, and it has no final outcome yet.
 ``NAME~done~COUNT~RECIPIENT``
-    One of the message's original COUNT recipients has a final outcome.
+    One of the message's original COUNT recipients has a final outcome, with this content or with a script's
+    replacement for it.
 ``NAME~result``
     A result may refer to the content (``keepmime``).
 """

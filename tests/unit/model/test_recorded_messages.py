@@ -28,7 +28,7 @@ RECORDS = {(release, line["name"]): line for release, line in LINES if "name" in
 #: When a step sets one of these, its value depends on the time or on chance.
 UNREPEATABLE = ("script", "arrived", "imported", "due", "parked-until", "idempotency-owner")
 #: Headers that no recorded release sets.
-ADDED_SINCE = {"failure", "failing-since", "dead-expired", "dead-since"}
+ADDED_SINCE = {"failure", "failing-since", "dead-expired", "dead-since", "replaced-key"}
 #: Headers that these steps keep, and that 0.3.0 dropped by mistake.
 KEPT_SINCE = {
     "forward": ("hold", "pause automatically", "throttle"),
