@@ -2365,6 +2365,10 @@ _shtab_mtaq_send_options=(
   "-q[retry deferred mail now\: -q for all, -qIID for a message, -qRDOMAIN for a domain]:WHAT:"
   "--as-sendmail[behave as if invoked as sendmail\; see docs\/guide\/submitting-mail.md]"
   "--server[the server to submit to\; default\: the local relay]:HOST[:PORT]:"
+  "--username[log in with SMTP AUTH\; requires --password-file]:NAME:"
+  "--password-file[a file that holds the SMTP AUTH password]:FILE:_files"
+  "--security[use STARTTLS if offered, require it, or also verify the certificate\; default\: opportunistic, but with --username, verified for --server and required for the local relay]:security:(opportunistic required verified)"
+  "--ca-file[verify the server\'s certificate with the CAs in this PEM file]:FILE:_files"
   "--config=[configuration file\; default\: \$MTAQ_CONFIG, or \/etc\/mtaq\/mtaq.conf if it exists]:PATH:_files"
   "(*)::recipient addresses\; the domain defaults to this host:"
 )

@@ -2,7 +2,8 @@
 
 It submits over SMTP and has no queue of its own, so the caller remains responsible for mail that the server did not
 accept. Exit statuses follow sysexits: 0 accepted for all recipients, 64 usage error, 65 invalid address or message, 67
-recipient rejected permanently, 69 message rejected permanently, 75 temporary failure, 78 configuration error.
+recipient rejected permanently, 69 message rejected permanently, 75 temporary failure, 77 login rejected, 78
+configuration error.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from mtaq.cli.sendmail.message import (
     split_recipients,
 )
 from mtaq.cli.sendmail.options import normalize_arguments
+from mtaq.cli.sendmail.security import SessionSecurity, add_security_arguments, resolve_security
 from mtaq.cli.sendmail.server import Server, resolve_server
 from mtaq.cli.sendmail.session import SendOutcome, Submission, format_connection_error, verify_recipients
 from mtaq.cli.sendmail.smtp_mode import proxy_session
@@ -42,6 +44,7 @@ from mtaq.protocols.smtp.dsn import RecipientDsn, encode_xtext, parse_envid, par
 from mtaq.runtime import exits
 
 NO_USER = 67  # EX_NOUSER
+_LOGIN_REJECTED = 535  # RFC 4954 §6
 
 #: How long to wait for a restarting relay to open its ports. Kept short because a web request may be waiting.
 STARTUP_WAIT_S = 5.0
@@ -103,6 +106,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     add_argument("--as-sendmail", action="store_true",
         help="behave as if invoked as sendmail; see docs/guide/submitting-mail.md")  # fmt: skip
     add_argument("--server", metavar="HOST[:PORT]", help="the server to submit to; default: the local relay")
+    add_security_arguments(parser)
     add_settings_arguments(parser)
     parser.epilog = f"Other sendmail options are accepted and ignored. {parser.epilog}"
 
@@ -117,6 +121,7 @@ def _send(args: argparse.Namespace) -> int:
     hostname = _get_hostname()
     try:
         server = resolve_server(args)
+        security = resolve_security(args)
         dsn_options = _parse_dsn_options(args)
     except ValueError as error:
         return print_error("send", error, exits.USAGE)
@@ -131,9 +136,9 @@ def _send(args: argparse.Namespace) -> int:
     if args.verbose:
         print_error("send", f"connecting to {server.host}:{server.port}")
     if args.mode == "v":
-        return _run_verify_mode(message, server, hostname)
+        return _run_verify_mode(message, server, hostname, security)
     dsn = tuple(dsn_options.pop("dsn", ()) * len(message.forward_paths))
-    submission = Submission(replace(message, dsn=dsn, **dsn_options))
+    submission = Submission(replace(message, dsn=dsn, **dsn_options), security)
     startup_wait_s = STARTUP_WAIT_S if args.server is None else 0
     try:
         asyncio.run(submission.run(server.host, server.port, hostname, startup_wait_s=startup_wait_s))
@@ -202,10 +207,10 @@ def _run_queue_command(args: argparse.Namespace) -> int:
     return main([*command, *([f"--config={args.config}"] if args.config else []), *args.overrides])
 
 
-def _run_verify_mode(message: Transaction, server: Server, hostname: str) -> int:
+def _run_verify_mode(message: Transaction, server: Server, hostname: str, security: SessionSecurity) -> int:
     """Print the server's RCPT reply for each recipient."""
     try:
-        replies = asyncio.run(verify_recipients(message, server.host, server.port, hostname))
+        replies = asyncio.run(verify_recipients(message, server.host, server.port, hostname, security))
     except (OSError, RemoteProtocolError) as error:
         return print_error("send", f"{server.host}:{server.port}: {format_connection_error(error)}", exits.TEMPORARY)
     for recipient, reply in replies.items():
@@ -250,6 +255,8 @@ def _print_outcome(outcome: SendOutcome, *, quiet: bool = False) -> int:
 
 
 def _exit_status(outcome: SendOutcome) -> int:
+    if outcome.rejection is not None and outcome.rejection.code == _LOGIN_REJECTED:
+        return exits.NO_PERMISSION
     if outcome.pending or outcome.unconfirmed:
         is_permanent = outcome.rejection is not None and outcome.rejection.is_permanent
         return exits.UNAVAILABLE if is_permanent else exits.TEMPORARY

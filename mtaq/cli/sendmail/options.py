@@ -17,7 +17,9 @@ _FLAGS = frozenset("46GITUcgimnstv")
 #: The options that mtaq implements. -r and -I are legacy forms of -f and -bi.
 _SUPPORTED_OPTIONS = {letter: f"-{letter}" for letter in "FNRVbfqitv"} | {"r": "-f", "I": "-b=i"}
 #: Long options whose value may be a separate argument.
-_LONG_OPTIONS_WITH_VALUE = frozenset(("--server", "--config"))
+_LONG_OPTIONS_WITH_VALUE = frozenset(
+    ("--server", "--config", "--username", "--password-file", "--security", "--ca-file")
+)
 
 
 def normalize_arguments(arguments: Sequence[str]) -> list[str]:

@@ -8,6 +8,7 @@ is never retried.
 from __future__ import annotations
 
 import asyncio
+import ssl
 import time
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
@@ -16,6 +17,7 @@ from typing import cast
 
 import aiosmtplib
 
+from mtaq.cli.sendmail.security import SessionSecurity
 from mtaq.model.address import Address
 from mtaq.model.errors import RemoteProtocolError
 from mtaq.model.reply import Reply
@@ -93,6 +95,8 @@ def format_connection_error(error: OSError | RemoteProtocolError) -> str:
         return "connection refused; is the relay running on this port?"
     if isinstance(error, aiosmtplib.SMTPServerDisconnected | aiosmtplib.SMTPConnectError):
         return "the server closed the connection (EOF)"
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"cannot verify the certificate: {error.verify_message.rstrip('.')}; check --server, or use --ca-file"
     return str(error)
 
 
@@ -103,10 +107,11 @@ class Submission:
         outcome: The current outcome, valid even after an interruption.
     """
 
-    def __init__(self, message: Transaction) -> None:
+    def __init__(self, message: Transaction, security: SessionSecurity | None = None) -> None:
         """Prepare to send *message*, which may have more recipients than one transaction allows."""
         self.outcome = SendOutcome(message.forward_paths)
         self._message = replace(message, forward_paths=())
+        self._security = security or SessionSecurity()
         self._batch_size = len(message.forward_paths)  # recipients per transaction
 
     async def run(self, host: str, port: int, hostname: str, *, startup_wait_s: float = 0) -> None:
@@ -116,7 +121,7 @@ class Submission:
         while outcome.pending:
             progress_before = len(outcome.pending), self._batch_size
             outcome.rejection, outcome.failure = None, ""
-            connection = _Connection(hostname)
+            connection = _Connection(hostname, self._security)
             try:
                 await connection.open(host, port, retry_until=retry_until)
                 await self._send_batches(connection)
@@ -205,14 +210,16 @@ class Submission:
             outcome.rejection = last_reply.reply
 
 
-async def verify_recipients(message: Transaction, host: str, port: int, hostname: str) -> dict[Address, Reply]:
+async def verify_recipients(
+    message: Transaction, host: str, port: int, hostname: str, security: SessionSecurity
+) -> dict[Address, Reply]:
     """Return the server's reply for each recipient of *message*, without sending the content.
 
     Raises:
         OSError: The connection failed or timed out.
         RemoteProtocolError: The server does not speak SMTP.
     """
-    connection = _Connection(hostname)
+    connection = _Connection(hostname, security)
     try:
         await connection.open(host, port)
         rejection = connection.rejection or find_incompatibility(message, connection.extensions)
@@ -240,18 +247,19 @@ class _Connection:
         is_content_sent: Whether the server may have received the end of that transaction's content.
     """
 
-    def __init__(self, hostname: str) -> None:
+    def __init__(self, hostname: str, security: SessionSecurity) -> None:
         self.extensions = PeerExtensions()
         self.rejection: Reply | None = None
         self.is_closing = False
         self.replies: list[HostReply | None] = []
         self.is_content_sent = False
         self._needs_reset = False
+        self._security = security
         # Its own timeouts use `asyncio.wait_for`, which can swallow Ctrl-C on Python 3.11.
         self._client = aiosmtplib.SMTP(local_hostname=hostname, start_tls=False, timeout=None)
 
     async def open(self, host: str, port: int, *, retry_until: float = 0) -> None:
-        """Connect, send EHLO, and use STARTTLS if offered, without verifying the certificate.
+        """Connect, send EHLO, and use STARTTLS and log in as the session's security demands.
 
         Refused connections are retried until *retry_until*, a ``time.monotonic`` value.
         """
@@ -269,12 +277,36 @@ class _Connection:
             await self._greet()
         else:
             self._set_rejection(reply)
-        if self.extensions.starttls:
-            handshake = self._client.starttls(server_hostname=host, tls_context=client_context(verified=False))
-            if (reply := await self._read_reply(handshake)).code == 220:
-                await self._greet()
-            else:
-                self._set_rejection(reply)
+        if self.rejection is None:
+            await self._start_tls(host)
+        if self.rejection is None and self._security.username is not None:
+            await self._log_in(self._security.username, self._security.password)
+
+    async def _start_tls(self, host: str) -> None:
+        if not self.extensions.starttls:
+            if self._security.requires_tls:
+                raise RemoteProtocolError("the server does not offer STARTTLS, so nothing was sent; see --security")
+            return
+        context = self._security.verifying_context or client_context(verified=False)
+        reply = await self._read_reply(self._client.starttls(server_hostname=host, tls_context=context))
+        if reply.code == 220:
+            await self._greet()
+        else:
+            self._set_rejection(reply)
+
+    async def _log_in(self, username: str, password: str) -> None:
+        """Try only one mechanism, because each failure counts towards the server's limit on failed logins."""
+        if "PLAIN" in self.extensions.auth:
+            exchange = self._client.auth_plain(username, password)
+        elif "LOGIN" in self.extensions.auth:
+            exchange = self._client.auth_login(username, password)
+        else:
+            raise RemoteProtocolError("cannot log in: the server offers neither AUTH PLAIN nor AUTH LOGIN")
+        reply = await self._read_reply(exchange)
+        if reply.code >= 400:
+            self._set_rejection(reply)
+        elif reply.code != 235:
+            raise RemoteProtocolError(f"unexpected {reply.code} reply to AUTH")
 
     async def _greet(self) -> None:
         reply = await self._read_reply(self._client.ehlo())
