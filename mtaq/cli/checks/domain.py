@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import json
 import platform
+import warnings
 from collections.abc import Mapping, Sequence
 
 from mtaq.admin.diagnostics.finding import ERROR, Finding
@@ -53,7 +54,9 @@ def _parse_domain(text: str) -> str:
 def _check_domain(args: argparse.Namespace) -> int:
     settings = load_or_exit(args)
     try:
-        from mtaq.admin.diagnostics.domain import DomainChecks
+        # Importing dnspython's DNSSEC support and pyspf issues warnings that only their maintainers can act on.
+        with warnings.catch_warnings(action="ignore"):
+            from mtaq.admin.diagnostics.domain import DomainChecks
     except ImportError:
         return print_error("check-domain", describe_missing_extra("check-domain"), exits.UNAVAILABLE)
     rules = read_database(settings, lambda database: database.read([*SOURCE_RULE_TYPES, "dkim_keys"])[1])

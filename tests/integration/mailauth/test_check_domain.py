@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
+import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import ModuleType
@@ -12,6 +14,7 @@ from typing import Any
 
 import checkdmarc
 import pytest
+import spf
 from expiringdict import ExpiringDict
 
 from mtaq.cli.main import main
@@ -63,6 +66,21 @@ def check(tmp_path: Path) -> Check:
 def topic_lines(output: str, topic: str) -> list[str]:
     """Return the output lines about *topic*."""
     return [line.strip() for line in output.splitlines() if line.strip()[2:].startswith(topic)]
+
+
+@pytest.mark.real_startup
+async def test_check_domain_hides_warnings_from_importing_its_dependencies(tmp_path: Path) -> None:
+    """Whether they warn depends on their versions and on Python's, so this copy of pyspf always does."""
+    (tmp_path / "spf.py").write_text(Path(spf.__file__).read_text() + "import warnings; warnings.warn('obsolete')\n")
+    environment = os.environ | {"PYTHONPATH": f"{tmp_path}:{os.environ.get('PYTHONPATH', '')}"}
+    async with DnsServer(VALID_ZONES) as server:
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "mtaq", "check-domain", "example.test", "--ip", "192.0.2.10",
+            f"--dns-nameserver={server.host}:{server.port}", f"--data-directory={tmp_path}/data", "--user=",
+            env=environment, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+        )  # fmt: skip
+        output, errors = await process.communicate()
+    assert (b"every source IP passes" in output, errors) == (True, b"")
 
 
 async def test_check_domain_passes_correctly_configured_domain(
