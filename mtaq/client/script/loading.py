@@ -7,8 +7,9 @@ import difflib
 import inspect
 import sys
 import traceback
-import types
 from collections.abc import Callable
+from importlib.machinery import SourceFileLoader
+from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import Any
 
@@ -46,8 +47,11 @@ def load_handler(path: Path) -> Handler:
     # Last, so that a neighbour called queue.py or html.py cannot replace a module that mtaq imports later.
     if (directory := str(path.resolve().parent)) not in sys.path:
         sys.path.append(directory)
-    module = sys.modules[MODULE_NAME] = types.ModuleType(MODULE_NAME)
-    module.__file__ = str(path.absolute())
+    # Python 3.15 warns when it formats a traceback from a module without a loader.
+    location = str(path.absolute())
+    spec = spec_from_file_location(MODULE_NAME, location, loader=SourceFileLoader(MODULE_NAME, location))
+    assert spec is not None
+    module = sys.modules[MODULE_NAME] = module_from_spec(spec)
     try:
         exec(code, vars(module))  # noqa: S102 - the operator's own script
     except BaseException as error:  # the top level of the script, which may even call sys.exit
