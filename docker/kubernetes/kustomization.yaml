@@ -6,7 +6,8 @@ namespace: mtaq
 images:
   - name: mtaq
     newName: registry.example.com/mtaq
-    newTag: "0.3.0"
+    # Use a new tag for each build, so that the pods restart with it.
+    newTag: build-1
 
 resources:
   - namespace.yaml

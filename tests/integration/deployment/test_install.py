@@ -188,8 +188,6 @@ def test_install_guide_commands_produce_relay_that_delivers_mail(tmp_path: Path)
     """The commands run as root, on an overlay of this system and in a private network namespace."""
     if os.geteuid() != 0 or subprocess.run(["unshare", "-mn", "true"], check=False, capture_output=True).returncode:
         pytest.skip("needs root and namespaces")
-    wheel = [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "--wheel-dir"]
-    subprocess.run([*wheel, str(tmp_path), str(ROOT)], check=True, capture_output=True)
     blocks = re.findall(r"^```sh\n(.*?)^```$", PAGE.read_text(), flags=re.MULTILINE | re.DOTALL)
     install, start, first_message = blocks[0], blocks[1].replace("mtaq status", ""), blocks[2]
     packages = sysconfig.get_path("purelib")
@@ -205,8 +203,12 @@ def test_install_guide_commands_produce_relay_that_delivers_mail(tmp_path: Path)
         export PIP_NO_DEPS=1 PIP_NO_INDEX=1 PIP_DISABLE_PIP_VERSION_CHECK=1
         export MAN_DISABLE_SECCOMP=1  # else man does not run under faketime
         PATH=/usr/bin:$PATH  # a Python that other users may run as well
-        cd {tmp_path}
+        cd {ROOT}
+        # Without a network, pip takes the build backend from the test environment. Its 0 turns the isolation off.
+        export PYTHONPATH={packages} PIP_NO_BUILD_ISOLATION=0 PIP_IGNORE_INSTALLED=1
         {install}
+        unset PYTHONPATH
+        cd {tmp_path}
         mkdir /mnt/packages
         mount --bind {packages} /mnt/packages
         echo /mnt/packages > "$(echo /opt/mtaq/lib/python3*/site-packages)/test.pth"
