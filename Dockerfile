@@ -24,12 +24,18 @@ RUN printf '%s\n' "$REQUIREMENTS" >own-requirements.txt \
  && /build/bin/pip --python /opt/mtaq/bin/python freeze --exclude mtaq >constraints.txt \
  && /build/bin/pip --python /opt/mtaq/bin/python install \
     --no-cache-dir --disable-pip-version-check -c constraints.txt -r docker/requirements.txt -r own-requirements.txt
+COPY scripts/dev/licenses.py scripts/dev/
+COPY requirements/licenses/ requirements/licenses/
+COPY docs/reference/licenses.md docs/reference/
+RUN /opt/mtaq/bin/python scripts/dev/licenses.py /build/licenses
 
 FROM python:3.12-slim
+# The licence label names mtaq's licence and the packages' copyleft ones; /usr/local/share/licenses has them all.
 LABEL org.opencontainers.image.title="mtaq" \
       org.opencontainers.image.description="An open-source mail relay that uses RabbitMQ for its queues" \
-      org.opencontainers.image.licenses="Apache-2.0"
+      org.opencontainers.image.licenses="Apache-2.0 AND LGPL-3.0-only AND MPL-2.0 AND LicenseRef-other"
 COPY --from=build /opt/mtaq /opt/mtaq
+COPY --from=build /build/licenses /usr/local/share/licenses
 COPY docker/image.conf /etc/mtaq/mtaq.conf
 COPY scripts/inbox_to_outbox.py scripts/inbox_to_maildir.py /usr/local/share/mtaq/
 COPY docker/healthcheck /usr/local/bin/mtaq-healthcheck
