@@ -69,6 +69,8 @@ def _count_spaced_crlfs(content: bytes, start: int, spacing_bytes: int) -> int:
     end = start + min(_MAX_RUN_LINES * spacing_bytes, _MAX_RUN_BYTES)
     crs = content[start + spacing_bytes - 2 : end : spacing_bytes]
     lfs = content[start + spacing_bytes - 1 : end : spacing_bytes]
+    if crs == b"\r" * len(crs) and lfs == b"\n" * len(lfs):  # the usual case, and much faster than stripping
+        return len(lfs)
     return min(len(crs) - len(crs.lstrip(b"\r")), len(lfs) - len(lfs.lstrip(b"\n")))
 
 
