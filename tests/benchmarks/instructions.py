@@ -13,6 +13,7 @@ import shutil
 import subprocess
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,8 +26,8 @@ from tests.benchmarks.peers import PeerFailed
 #: The process groups that are counted.
 PROCESSES = ("script", "mtaq receive", "mtaq deliver")
 
-#: The workers' timers fire once a second, so this is a whole number of seconds.
-_IDLE_SAMPLE_S = 3
+#: The workers' timers fire once a second, so a shorter sample would be too coarse.
+_IDLE_SAMPLE_S = 7
 #: The time after a load in which the workers write what they have buffered.
 _FLUSH_S = 1.0
 _COMMAND_TIMEOUT_S = 60
@@ -165,7 +166,7 @@ def count_instructions(server: Server, case: Case, messages: int, counter: Count
         time.sleep(_IDLE_SAMPLE_S)
     if (arrived := server.collect()) != (expected := case.count_recipients(messages)):
         raise PeerFailed(f"{server.name} delivered to {arrived} recipients instead of {expected}")
-    background = {name: count * load.seconds / idle.seconds for name, count in idle.counts.items()}
+    background = {name: count * load.seconds[name] / idle.seconds[name] for name, count in idle.counts.items()}
     return Count(
         server.name,
         messages,
@@ -182,10 +183,12 @@ def _relay(server: Server, case: Case, messages: int) -> None:
     wait_rest(server.groups())
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class _Sample:
+    """The instructions and the counting time, each summed over the processes of a group."""
+
     counts: dict[str, int]
-    seconds: float = 0.0
+    seconds: dict[str, float]
 
 
 @contextlib.contextmanager
@@ -194,12 +197,13 @@ def _counting(server: Server, counter: Counter, profiles: Path | None) -> Iterat
     groups = server.groups()
     processes = [(name, number, pid) for name in PROCESSES if name in groups
                  for number, pid in enumerate(groups[name].pids, 1)]  # fmt: skip
-    sample = _Sample({name: 0 for name, _, _ in processes})
-    started_at = time.monotonic()
+    sample = _Sample(defaultdict(int), defaultdict(float))
+    started_at = {}
     for _, _, pid in processes:
         counter.start(pid)
+        started_at[pid] = time.monotonic()
     yield sample
-    sample.seconds = time.monotonic() - started_at
     for name, number, pid in processes:
+        sample.seconds[name] += time.monotonic() - started_at[pid]
         profile = profiles and Path(f"{profiles}-{server.name}-{name.split()[-1]}-{number}.callgrind")
         sample.counts[name] += counter.stop(pid, profile)
