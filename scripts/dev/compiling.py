@@ -36,9 +36,21 @@ MYPY_OPTIONS = (
     "--follow-imports=silent",
     "--warn-unreachable",
     "--config-file=",
+    f"--cache-dir={os.devnull}",
 )
 #: The flags that Python's headers rely on, plus direct calls within the shared library.
-C_FLAGS = ("-O2", "-DNDEBUG", "-fwrapv", "-fPIC", "-fvisibility=hidden", "-fstack-protector-strong", "-fno-plt", "-w")
+C_FLAGS = ("-DNDEBUG", "-fwrapv", "-fPIC", "-fvisibility=hidden", "-fstack-protector-strong", "-fno-plt", "-w")
+#: mypyc's runtime library is small and has tight loops.
+RUNTIME_OPTIMIZATION = "-O2"
+#: The generated code is large and mostly calls Python's C API, so higher levels cost much build time and gain little.
+GENERATED_OPTIMIZATION = "-Og"
+#: The headers that every generated module includes, which are precompiled.
+#: Without the macro, -Og would turn small helpers such as ``Py_DECREF`` into calls.
+COMMON_HEADER = """\
+#define inline inline __attribute__((always_inline))
+#include "__native_hot_path.h"
+#include "__native_internal_hot_path.h"
+"""
 
 
 def sources() -> list[str]:
@@ -99,24 +111,38 @@ def compile_package(directory: Path) -> None:
     headers = Path(sysconfig.get_path("include"))
     if shutil.which(compiler[0]) is None or not (headers / "Python.h").exists():
         sys.exit(f"compiling needs {compiler[0]} and {headers}/Python.h; on Debian: apt-get install gcc python3-dev")
-    compiler += [*C_FLAGS, f"-I{headers}", *shlex.split(os.environ.get("CFLAGS", ""))]
+    compiler += [*C_FLAGS, f"-I{headers}"]
 
     with tempfile.TemporaryDirectory(prefix="mtaq-c-") as work, contextlib.chdir(work):
         shutil.copytree(directory / "mtaq", "mtaq")
         for file in map(Path, sources()):
             file.write_text(with_constructors(file.read_text("utf-8")), "utf-8")
         extensions = mypycify([*MYPY_OPTIONS, *sources()], group_name="mtaq.hot_path", multi_file=True)
-        # Call the compiler directly, because setuptools would compile an extension's files serially.
-        commands = [
-            [*compiler, "-Ibuild/mtaq", *(f"-I{path}" for path in extension.include_dirs), "-c", name, f"-o{name}.o"]
-            for extension in extensions
-            for name in extension.sources
-        ]
-        with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as threads:
-            list(threads.map(subprocess.check_call, commands))
-        for extension in extensions:
-            library = directory / (extension.name.replace(".", "/") + sysconfig.get_config_var("EXT_SUFFIX"))
-            subprocess.check_call([*compiler, "-shared", *(f"{name}.o" for name in extension.sources), "-o", library])
+        build_extensions(compiler, extensions, directory)
+
+
+def build_extensions(compiler: list[str], extensions: list[Any], directory: Path) -> None:
+    """Compile mypyc's output in the working directory on all cores, which setuptools cannot do, into *directory*."""
+    compiler = [*compiler, "-Ibuild/mtaq", *(f"-I{path}" for path in extensions[0].include_dirs)]
+    custom_flags = shlex.split(os.environ.get("CFLAGS", ""))
+    for_runtime = [*compiler, RUNTIME_OPTIMIZATION, *custom_flags]
+    for_generated = [*compiler, GENERATED_OPTIMIZATION, *custom_flags]
+    Path("common.h").write_text(COMMON_HEADER)
+    subprocess.check_call([*for_generated, "-x", "c-header", "common.h", "-o", "common.h.gch"])
+
+    def compile_file(name: str) -> None:
+        is_generated = name.startswith(("build/mtaq/", "build/__native_"))
+        command = [*for_generated, "-include", "common.h"] if is_generated else for_runtime
+        subprocess.check_call([*command, "-c", name, f"-o{name}.o"])
+
+    def link(extension: Any) -> None:
+        library = directory / (extension.name.replace(".", "/") + sysconfig.get_config_var("EXT_SUFFIX"))
+        subprocess.check_call([*for_runtime, "-shared", *(f"{name}.o" for name in extension.sources), "-o", library])
+
+    files = [name for extension in extensions for name in extension.sources]
+    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as threads:
+        list(threads.map(compile_file, sorted(files, key=os.path.getsize, reverse=True)))
+        list(threads.map(link, extensions))
 
 
 class CompiledWheel(BuildHookInterface[Any]):
