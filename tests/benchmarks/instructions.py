@@ -27,7 +27,9 @@ from tests.benchmarks.peers import PeerFailed
 PROCESSES = ("script", "mtaq receive", "mtaq deliver")
 
 #: The workers' timers fire once a second, so a shorter sample would be too coarse.
-_IDLE_SAMPLE_S = 7
+_IDLE_SAMPLE_S = 4
+#: The lowest sample counts, because a rare periodic task may fall into another.
+_IDLE_SAMPLES = 2
 #: The time after a load in which the workers write what they have buffered.
 _FLUSH_S = 1.0
 _COMMAND_TIMEOUT_S = 60
@@ -86,7 +88,7 @@ class Perf:
 
 
 class Callgrind:
-    """Runs the processes under valgrind, which slows them down about 5 times, and 50 times while it counts."""
+    """Runs the processes under valgrind, which slows them down about 5 times, and 50 times once it counts."""
 
     name = "callgrind"
 
@@ -103,12 +105,12 @@ class Callgrind:
         self.python = str(wrapper)
 
     def start(self, pid: int) -> None:
-        """Turn instrumentation on."""
+        """Turn instrumentation on. It stays on, because each switch makes valgrind translate all code again."""
         self._control(pid, "instrumentation on", "zero")
 
     def stop(self, pid: int, profile: Path | None = None) -> int:
-        """Dump the profile, turn instrumentation off, and return the profile's total."""
-        self._control(pid, "dump", "instrumentation off")
+        """Dump the profile and return its total."""
+        self._control(pid, "dump")
         (dump,) = self._directory.glob(f"{pid}.*")
         (total,) = re.findall(rb"^totals: (\d+)", dump.read_bytes(), re.M)
         if profile is not None:
@@ -162,11 +164,13 @@ def count_instructions(server: Server, case: Case, messages: int, counter: Count
     _relay(server, case, max(1, messages // 4))
     with _counting(server, counter, profiles) as load:
         _relay(server, case, messages)
-    with _counting(server, counter, None) as idle:
-        time.sleep(_IDLE_SAMPLE_S)
+    idle_samples = [_sample_idle(server, counter) for _ in range(_IDLE_SAMPLES)]
     if (arrived := server.collect()) != (expected := case.count_recipients(messages)):
         raise PeerFailed(f"{server.name} delivered to {arrived} recipients instead of {expected}")
-    background = {name: count * load.seconds[name] / idle.seconds[name] for name, count in idle.counts.items()}
+    background = {
+        name: seconds * min(idle.counts[name] / idle.seconds[name] for idle in idle_samples)
+        for name, seconds in load.seconds.items()
+    }
     return Count(
         server.name,
         messages,
@@ -189,6 +193,12 @@ class _Sample:
 
     counts: dict[str, int]
     seconds: dict[str, float]
+
+
+def _sample_idle(server: Server, counter: Counter) -> _Sample:
+    with _counting(server, counter, None) as sample:
+        time.sleep(_IDLE_SAMPLE_S)
+    return sample
 
 
 @contextlib.contextmanager
