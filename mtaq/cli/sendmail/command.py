@@ -105,7 +105,8 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     )
     add_argument("--as-sendmail", action="store_true",
         help="behave as if invoked as sendmail; see docs/guide/submitting-mail.md")  # fmt: skip
-    add_argument("--server", metavar="HOST[:PORT]", help="the server to submit to; default: the local relay")
+    add_argument("--server", metavar="HOST[:PORT]",
+        help="the server to submit to, on a port without implicit TLS; default: the local relay")  # fmt: skip
     add_security_arguments(parser)
     add_settings_arguments(parser)
     parser.epilog = f"Other sendmail options are accepted and ignored. {parser.epilog}"

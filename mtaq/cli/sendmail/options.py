@@ -36,6 +36,8 @@ def normalize_arguments(arguments: Sequence[str]) -> list[str]:
     for argument in remaining_arguments:
         if argument == "--":
             recipients += remaining_arguments
+        elif argument in ("-au", "-ap", "-am"):  # sSMTP's login options, whose value would become a recipient
+            raise ValueError(f"{argument}: to log in, use --username and --password-file")
         elif argument.startswith("--"):
             options.append(argument)
             if argument in _LONG_OPTIONS_WITH_VALUE:

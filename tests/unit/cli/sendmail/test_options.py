@@ -38,3 +38,11 @@ def test_sendmail_options_are_translated_or_ignored(command_line: str, expected:
 def test_unknown_option_or_missing_value_is_an_error(command_line: str) -> None:
     with pytest.raises(ValueError, match=r"^-"):
         normalize_arguments(command_line.split())
+
+
+@pytest.mark.parametrize("option", ["-au", "-ap", "-am"])
+def test_separate_value_of_ssmtp_login_option_never_becomes_a_recipient(option):
+    with pytest.raises(ValueError, match="use --username and --password-file") as error:
+        normalize_arguments([option, "s3cret", "a@x.test"])
+    assert "s3cret" not in str(error.value)
+    assert normalize_arguments([f"{option}s3cret", "a@x.test"]) == ["--", "a@x.test"]
