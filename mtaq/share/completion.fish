@@ -1212,7 +1212,7 @@ complete -c mtaq -n '_shtab_mtaq_using send' -s v -d 'print the server'"'"'s add
 complete -c mtaq -n '_shtab_mtaq_using send' -s b -x -d 'm sends a message; s speaks SMTP on standard input; v verifies recipients; p lists the queues; i does nothing (mtaq has no aliases)'
 complete -c mtaq -n '_shtab_mtaq_using send' -s q -x -d 'retry deferred mail now: -q for all, -qIID for a message, -qRDOMAIN for a domain'
 complete -c mtaq -n '_shtab_mtaq_using send' -l as-sendmail -d 'behave as if invoked as sendmail; see docs/guide/submitting-mail.md'
-complete -c mtaq -n '_shtab_mtaq_using send' -l server -x -d 'the server to submit to; default: the local relay'
+complete -c mtaq -n '_shtab_mtaq_using send' -l server -x -d 'the server to submit to, on a port without implicit TLS; default: the local relay'
 complete -c mtaq -n '_shtab_mtaq_using send' -l username -x -d 'log in with SMTP AUTH; requires --password-file'
 complete -c mtaq -n '_shtab_mtaq_using send' -l password-file -xka "(__fish_complete_path (commandline -ct))" -d 'a file that holds the SMTP AUTH password'
 complete -c mtaq -n '_shtab_mtaq_using send' -l security -xka "opportunistic required verified" -d 'use STARTTLS if offered, require it, or also verify the certificate; default: opportunistic, but with --username, verified for --server and required for the local relay'

@@ -2364,7 +2364,7 @@ _shtab_mtaq_send_options=(
   "-b[m sends a message\; s speaks SMTP on standard input\; v verifies recipients\; p lists the queues\; i does nothing (mtaq has no aliases)]:MODE:"
   "-q[retry deferred mail now\: -q for all, -qIID for a message, -qRDOMAIN for a domain]:WHAT:"
   "--as-sendmail[behave as if invoked as sendmail\; see docs\/guide\/submitting-mail.md]"
-  "--server[the server to submit to\; default\: the local relay]:HOST[:PORT]:"
+  "--server[the server to submit to, on a port without implicit TLS\; default\: the local relay]:HOST[:PORT]:"
   "--username[log in with SMTP AUTH\; requires --password-file]:NAME:"
   "--password-file[a file that holds the SMTP AUTH password]:FILE:_files"
   "--security[use STARTTLS if offered, require it, or also verify the certificate\; default\: opportunistic, but with --username, verified for --server and required for the local relay]:security:(opportunistic required verified)"
