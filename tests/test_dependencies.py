@@ -73,3 +73,10 @@ def test_lock_file_satisfies_declared_versions(lock, requirements):
     pins = dict(re.findall(r"^([\w.-]+)==(\S+)", (ROOT / "requirements" / f"{lock}.txt").read_text(), re.MULTILINE))
     for requirement in map(Requirement, requirements):
         assert pins[canonicalize_name(requirement.name)] in requirement.specifier, requirement
+
+
+def test_lock_files_for_venv_agree():
+    """Otherwise ./scripts/docs and ./scripts/test would replace each other's packages."""
+    text = "".join((ROOT / "requirements" / f"{lock}.txt").read_text() for lock in ("build", "dev", "docs"))
+    pins = set(re.findall(r"^([\w.-]+)==(\S+)", text, re.MULTILINE))
+    assert pins == set(dict(pins).items()), "run scripts/dev/lock"

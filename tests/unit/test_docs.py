@@ -1,11 +1,10 @@
-"""Everything that the documentation names exists: files, keys, commands, events, metrics, replies and links."""
+"""Everything that the documentation names exists: files, keys, commands, events, metrics and replies."""
 
 from __future__ import annotations
 
 import ast
 import importlib
 import re
-import unicodedata
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -60,27 +59,7 @@ def blocks(page: Path, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```$", text_of(page), flags=re.MULTILINE | re.DOTALL)
 
 
-# Links and files.
-
-
-def anchors(page: Path) -> set[str]:
-    """Return the anchors of a page's headings."""
-    found = set()
-    for heading in re.findall(r"^#+ (.+)$", prose_of(page), flags=re.MULTILINE):
-        kept = [letter for letter in heading.lower() if letter in " -_" or unicodedata.category(letter)[0] in "LN"]
-        found.add("".join(kept).replace(" ", "-"))
-    return found
-
-
-@pages(PAGES)
-def test_internal_links_and_anchors_exist(page: Path) -> None:
-    for target in re.findall(r"\]\(([^)\s]+)\)", prose_of(page)):
-        if "://" in target:
-            continue
-        path, _, anchor = target.partition("#")
-        file = (page.parent / path).resolve() if path else page
-        assert file.exists(), target
-        assert not anchor or anchor in anchors(file), target
+# Files. ./scripts/docs checks the links.
 
 
 @pages(WRITTEN)

@@ -1,0 +1,1 @@
+"""The documentation site that ``./scripts/docs`` builds with Zensical. Start reading at ``build``."""
