@@ -29,6 +29,7 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: ./scripts/quickstart --once
       - run: ./scripts/test
+      - run: ./scripts/docs
 
   compose:
     name: Compose quick start
