@@ -161,7 +161,8 @@ def count_instructions(server: Server, case: Case, messages: int, counter: Count
         LoadFailed: A message was not accepted.
         PeerFailed: Messages were lost or duplicated, or the counter failed.
     """
-    _relay(server, case, max(1, messages // 4))
+    with _counting(server, counter, None):  # callgrind warms up too
+        _relay(server, case, max(1, messages // 4))
     with _counting(server, counter, profiles) as load:
         _relay(server, case, messages)
     idle_samples = [_sample_idle(server, counter) for _ in range(_IDLE_SAMPLES)]
