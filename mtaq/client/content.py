@@ -61,10 +61,6 @@ class MessageContent(MutableMapping[str, Any]):
             self._refresh_extracted(content, has_new_body=True)
         return self._json
 
-    @_properties.setter
-    def _properties(self, properties: dict[str, Any]) -> None:
-        self._json = properties
-
     def __getitem__(self, name: str) -> Any:
         properties = self._properties
         if name == "extracted":

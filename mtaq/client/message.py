@@ -29,6 +29,7 @@ from mtaq.model.codec import is_stored
 from mtaq.model.coercion import coerce_address
 from mtaq.model.copies import (
     COPIED_STEP,
+    CopyIdentity,
     compute_checksum,
     compute_digest,
     derive_copy_id,
@@ -80,7 +81,15 @@ class Message(EditableMessage):
     Under ``mtaq script``, ``handle`` gets a ``ScriptMessage``, which needs no block.
     """
 
-    # These are not set in the constructor, because every assignment goes through ``__setattr__``.
+    # An assignment goes through ``__setattr__``, which is slow, so the private attributes are initialized without one.
+    _identity: CopyIdentity
+    _received_mail: list[Any] | None
+    _original_key: Any
+    _on_failure: FailureHandler
+    _received_ms: int
+    _pending_forwards: list[Publication]
+    _first_recipients: dict[str, Any]  # by queue
+    _publish_counts: dict[tuple[str, str, str], int]
     _is_settled = False
     _in_with_block = False
     _decision: ScriptDecision | None = None
@@ -89,23 +98,25 @@ class Message(EditableMessage):
 
     def __init__(self, consumed: QueueDelivery, properties: dict[str, Any], failed: FailureHandler) -> None:
         self.consumed = consumed
-        self._properties = properties
         #: The AMQP ``message_id`` to keep when the message is retried or dead-lettered.
         self.amqp_id = self.origin or str(uuid.uuid4())
-        self._identity = identify(self.amqp_id, consumed.body, properties)  # before the script changes anything
-        self._received_mail = snapshot_mail(properties)
-        self._original_key = properties.get("key")
-        self._on_failure = failed
-        self._pending_forwards: list[Publication] = []
-        self._first_recipients: dict[str, Any] = {}  # by queue
         self.outbox = "outbox"  #: the queue that decisions and Bcc copies are published to
-        self._publish_counts: dict[tuple[str, str, str], int] = {}
         #: Publishes the forwards and then acknowledges the message; set by the consumer.
         self.on_forward: Callable[[QueueDelivery, Sequence[Publication]], None] | None = None
         self.was_processed = False  #: already processed by this script in a batch that failed
-        self._received_ms = int(time.time() * 1000)
         self.store = None
-        self._checks_attributes = True
+        vars(self).update(
+            _json=properties,
+            _identity=identify(self.amqp_id, consumed.body, properties),  # before the script changes anything
+            _received_mail=snapshot_mail(properties),
+            _original_key=properties.get("key"),
+            _on_failure=failed,
+            _received_ms=int(time.time() * 1000),
+            _pending_forwards=[],
+            _first_recipients={},
+            _publish_counts={},
+            _checks_attributes=True,
+        )
 
     def __repr__(self) -> str:
         return f"<Message {self.get('message-id', '')} for {self.recipient} from queue {self.queue}>"

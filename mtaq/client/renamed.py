@@ -15,10 +15,11 @@ def renamed_arguments(**new_names: str) -> Callable[[F], F]:
     def decorate(function: F) -> F:
         @functools.wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            for old_name in kwargs.keys() & new_names.keys():
-                if new_names[old_name] in kwargs:
-                    raise TypeError(f"{old_name} is the former name of {new_names[old_name]}; pass only one of them")
-                kwargs[new_names[old_name]] = kwargs.pop(old_name)
+            for old_name, new_name in new_names.items():
+                if old_name in kwargs:
+                    if new_name in kwargs:
+                        raise TypeError(f"{old_name} is the former name of {new_name}; pass only one of them")
+                    kwargs[new_name] = kwargs.pop(old_name)
             return function(*args, **kwargs)
 
         return cast(F, call)

@@ -44,8 +44,7 @@ FOLLOW_UP_STEP: Final = "0" * 16
 #: The properties, other than the content itself, that decide what is sent and by which route.
 DIGESTED_PROPERTIES: Final = ("headers", "data", "inlinecss", "smarthost", "route", "pool", "ips")
 #: Everything that the checksum and the digest depend on.
-_MAIL_PROPERTIES: Final = ("envelope", "recipient", *CONTENT_PROPERTIES, *STORED_PROPERTIES, *DIGESTED_PROPERTIES)
-_IMMUTABLE_TYPES: Final = frozenset((str, type(None)))
+_MAIL_PROPERTIES: Final = ["envelope", "recipient", *CONTENT_PROPERTIES, *STORED_PROPERTIES, *DIGESTED_PROPERTIES]
 
 #: A message with a longer header section is compared by its whole content.
 _MAX_HEADER_CHARS: Final = 32_768
@@ -167,8 +166,10 @@ def hash_queue_message(amqp_id: str, body: bytes) -> bytes:
 
 def snapshot_mail(properties: Mapping[str, Any]) -> list[Any] | None:
     """Return a value that stays equal only while the checksum and the digest do; ``None`` if that is hard to tell."""
+    if not isinstance(properties, dict):
+        return None
     values = [properties.get(name) for name in _MAIL_PROPERTIES]
-    return values if _IMMUTABLE_TYPES.issuperset(map(type, values)) else None
+    return values if all(value is None or isinstance(value, str) for value in values) else None
 
 
 def compute_digest(properties: Mapping[str, Any]) -> str:

@@ -161,6 +161,7 @@ def apply_outbox_changes(
     return changed_message if message.stored is None else replace(changed_message, stored=message.stored)
 
 
+_set_frozen_field: Final = object.__setattr__
 _Template = bytes | Mapping[str, Any] | None
 
 
@@ -197,7 +198,13 @@ def _parse_canonical_message(
         fields["due_at"] = _parse_due_time(properties)
     if template is None and ("data" in fields or fields.get("inline_css")):
         template = content
-    return OutboxMessage(properties=properties, content=content, template=template, key=key, **fields)
+    # In the compiled build, ``**fields`` would look up each of the constructor's many arguments by name.
+    message = OutboxMessage(
+        properties=properties, envelope="", recipient="", content=content, template=template, key=key
+    )
+    for field, value in fields.items():
+        _set_frozen_field(message, field, value)
+    return message
 
 
 def encode_outbox(message: OutboxMessage, changes: Mapping[str, Any]) -> bytes:
@@ -370,7 +377,7 @@ def _parse_queue_overrides(_: str, overrides: Mapping[str, Any]) -> dict[str, st
 
 _TYPE_NAMES: Final[Mapping[type, str]] = {str: "a string", dict: "an object", list: "an array", bool: "true or false"}
 
-_PROPERTY_SPECS: Final[Mapping[str, tuple[str, type, Callable[[str, Any], Any] | None]]] = {
+_PROPERTY_SPECS: Final[dict[str, tuple[str, type, Callable[[str, Any], Any] | None]]] = {
     "message-id": ("message_id", str, None),
     "copy-id": ("copy_id", object, lambda _, id: str(id)),
     "envelope": ("envelope", str, None),

@@ -32,6 +32,7 @@ _TRACE_FIELDS: Final = frozenset(
     ("received", "return-path", "date", "from", "message-id", "authentication-results", "received-spf", "x-mq-")
 )
 _MAX_VALUE_BYTES: Final = 200
+_MAX_JSON_CHAR_BYTES: Final = 6
 _FIELD_NAME: Final = re.compile(r"\n([!-9;-~]+)[ \t]*:")
 
 #: How much content is scanned for header names.
@@ -81,15 +82,16 @@ def header_prefix(content: bytes) -> bytes:
 
 
 def field_names(prefix: bytes) -> list[str] | None:
-    """Return the distinct lowercase header names, or ``None`` if *prefix* is incomplete."""
-    header_section = header_prefix(prefix)
-    if not prefix or (len(prefix) >= MAX_PREFIX_BYTES and not header_section.endswith((b"\r\n\r\n", b"\n\n"))):
+    """Return the distinct lowercase header names in a result of ``header_prefix``, or ``None`` if it is incomplete."""
+    if not prefix or (len(prefix) >= MAX_PREFIX_BYTES and not prefix.endswith((b"\r\n\r\n", b"\n\n"))):
         return None
-    return list(dict.fromkeys(_FIELD_NAME.findall("\n" + header_section.lower().decode("latin-1"))))
+    return list(dict.fromkeys(_FIELD_NAME.findall("\n" + prefix.lower().decode("latin-1"))))
 
 
 def _summarize_value(name: str, value: object) -> object:
     if name in _STORED_PROPERTIES:
+        if isinstance(value, str) and len(value) * _MAX_JSON_CHAR_BYTES + 2 <= _MAX_VALUE_BYTES:
+            return value
         text = orjson.dumps(value, default=str)
         return value if len(text) <= _MAX_VALUE_BYTES else {"crc": crc32(text)}
     return (

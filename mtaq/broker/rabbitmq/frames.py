@@ -282,12 +282,13 @@ def decode_scalar(value: bytes) -> str | int | bool | None:
 
 def encode_headers(headers: Mapping[str, Any]) -> bytes:
     """Encode *headers* as a table. Values are ``Any`` because mypyc would turn an ``int``-typed ``True`` into 1."""
-    fields = b"".join(
-        _encode_short_string(name) + b"S" + _encode_long_string(value)
-        if isinstance(value, str)
-        else write_table({name: value})[_UINT32.size :]
-        for name, value in sorted(headers.items())
-    )
+    fields = b""
+    for name in sorted(headers):
+        value = headers[name]
+        if isinstance(value, str):
+            fields += _encode_short_string(name) + b"S" + _encode_long_string(value)
+        else:
+            fields += write_table({name: value})[_UINT32.size :]
     return _UINT32.pack(len(fields)) + fields
 
 

@@ -372,7 +372,7 @@ async def test_inbox_to_maildir_script_writes_exact_bytes_and_exits_cleanly_on_s
             properties = inbox_json(**{"message-id": f"srv.{number}"})
             message = Message.__new__(Message)
             del properties["mime"]
-            message._properties = properties
+            message._json = properties
             message.content = content
             await put(broker, names["inbox"], properties)
         process = await asyncio.create_subprocess_exec(

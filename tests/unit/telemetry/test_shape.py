@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from mtaq.telemetry.shape import MAX_PREFIX_BYTES, Difference, build_shape, diff_shapes, field_names
+from mtaq.telemetry.shape import MAX_PREFIX_BYTES, Difference, build_shape, diff_shapes, field_names, header_prefix
 
 pytestmark = pytest.mark.compiled
 
@@ -46,6 +46,7 @@ def test_values_of_secret_and_custom_properties_are_not_stored():
 
 
 def test_message_summary_lists_each_header_name_once_or_none_if_headers_are_too_long():
-    assert field_names(b"Subject: x\r\n folded: no\r\nX-A: 1\r\nx-a: 2\r\n\r\nBody: no\r\n") == ["subject", "x-a"]
+    content = b"Subject: x\r\n folded: no\r\nX-A: 1\r\nx-a: 2\r\n\r\nBody: no\r\n"
+    assert field_names(header_prefix(content)) == ["subject", "x-a"]
     assert field_names(b"Subject: only") == ["subject"]
     assert field_names(b"X: y\r\n" * MAX_PREFIX_BYTES) is None
