@@ -55,8 +55,10 @@ class ForwardWindow:
 
     def submit(self, original: QueueDelivery, publications: Sequence[Publication]) -> None:
         """Start publishing the forwarded copies, and acknowledge the original message once all are confirmed."""
-        task = asyncio.create_task(self._forward(original, publications))
-        size_bytes = len(original.body) + sum(len(item.queue_message.body) for item in publications)
+        task = asyncio.get_running_loop().create_task(self._forward(original, publications))
+        size_bytes = len(original.body)
+        for publication in publications:
+            size_bytes += len(publication.queue_message.body)
         self._sizes_by_task[task] = size_bytes
         self._size_bytes += size_bytes
         task.add_done_callback(self._on_task_done)

@@ -75,7 +75,7 @@ class ContentLoader:
         """Record that a message has its final outcome. *key* is the one that it arrived with."""
         message_id = claimed.message.message_id or claimed.identity.id
         replaced_key = REPLACED_KEY_HEADER.read(claimed.delivery.headers)
-        keys = [key, parse_key(replaced_key) if is_mtaq_key(replaced_key) else None]
+        keys = [key, parse_key(replaced_key) if replaced_key and is_mtaq_key(replaced_key) else None]
         done_notes = [make_done_note(key, message_id) for key in keys if key is not None and key.copies]
         open_notes = [make_open_note(name, claimed.identity.id) for name in _list_stored_names(claimed)]
         if self._has_size_limit:
@@ -196,7 +196,11 @@ class ContentLoader:
 
 def _list_stored_names(claimed: ClaimedMessage) -> list[str]:
     """Return the names of mtaq's objects that a message refers to, as its content or as attachments."""
-    return [name for name in find_referenced_names(claimed.delivery.body) if get_origin_store_id(name)]
+    if claimed.stored_names is None:
+        claimed.stored_names = [
+            name for name in find_referenced_names(claimed.delivery.body) if get_origin_store_id(name)
+        ]
+    return claimed.stored_names
 
 
 async def _read_object(store: MessageStore, key: StoredKey, max_bytes: int = MAX_LOADED_BYTES) -> bytes:

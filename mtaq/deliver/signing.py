@@ -27,6 +27,7 @@ from mtaq.deliver.signing_keys import SigningKeyCache
 from mtaq.model.address import Address
 from mtaq.model.dkim_property import DkimRequest
 from mtaq.model.dns import DnsLookup
+from mtaq.model.last_call import LastCall
 from mtaq.model.message import OutboxMessage, StoredBody
 from mtaq.model.records import replace
 from mtaq.protocols.mailauth.arc import check_arc
@@ -61,6 +62,7 @@ MAX_INLINE_SIGNATURES = 3
 SIGNATURE_BYTES = 1_500
 
 _SIGNATURE_HEADER = re.compile(rb"^DKIM-Signature[ \t]*+:.*+(?:\n[ \t].*+)*+\n?", re.IGNORECASE | re.MULTILINE)
+_is_ascii = LastCall(bytes.isascii)
 _ARC_VERDICTS: dict[str, ChainVerdict] = {"none": "none", "pass": "pass", "fail": "fail"}
 
 
@@ -210,7 +212,9 @@ class SigningPlanner:
         if preset is not None and preset.allows_one_signature:
             will_sign = bool(stored_keys) or any("dkim" in request.protocols for request in message.dkim)
             transaction = _remove_signatures(transaction, keep=0 if will_sign else 1)
-        is_7bit = transaction.body != "binarymime" and transaction.stored is None and transaction.content.isascii()
+        is_7bit = (
+            transaction.body != "binarymime" and transaction.stored is None and _is_ascii.call(transaction.content)
+        )
         if is_7bit and not (message.dkim or stored_keys):
             return transaction
         signers = [await self._build_signer_from_request(request) for request in message.dkim]

@@ -54,6 +54,7 @@ _match_amqp_id: Final = re.compile(r"mtaq/([0-9a-f]{16})/(\w{0,16})/([\w.-]{1,64
 _has_digest: Final = re.compile(r"(?:in|cp)[0-9a-f]{14}").fullmatch
 _is_follow_up: Final = re.compile(r"[0-9a-f]{16}").fullmatch
 _is_valid_id: Final = re.compile(r"[\w.-]{1,64}", re.ASCII).fullmatch
+_ends_with_sha256: Final = re.compile(r"[0-9a-f.]+\.[0-9a-f]{64}").fullmatch
 _find_blank_line: Final = re.compile(r"\n\r?\n").search
 _find_identifying_headers: Final = re.compile(r"\n(?i:message-id|subject)[ \t]*:[^\n]*(?:\n[ \t][^\n]*)*").findall
 _find_message_id: Final = re.compile(r"\n(?i:message-id)[ \t]*:(?>(?:[ \t<]|\r?\n[ \t])*)[^\s<>]").search
@@ -258,7 +259,7 @@ def _decode_other_content(properties: Mapping[str, Any]) -> bytes:
             return decode_content(properties)
         key = str(properties.get("key"))
         # The name in a key may be random, so a SHA-256 digest stands in for it. XXH3 cannot: it can be made to collide.
-        key = key[-64:] if re.fullmatch(r"[0-9a-f.]+\.[0-9a-f]{64}", key) else key
+        key = key[-64:] if key[-65:-64] == "." and _ends_with_sha256(key) else key
         return (get_stored_header(properties) or b"") + key.encode()
     except BadMessage:
         return b""  # delivery dead-letters the message

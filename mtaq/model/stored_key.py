@@ -14,6 +14,8 @@ import re
 import secrets
 from typing import Final, NamedTuple
 
+from mtaq.model.last_call import LastCall
+
 XXH3_PREFIX: Final = "xxh3-"
 
 _match_key: Final = re.compile(
@@ -74,7 +76,18 @@ def get_origin_store_id(name: str) -> str | None:
 
 def is_mtaq_key(value: object) -> bool:
     """Return whether *value* is a key that mtaq issued, rather than a script's object name or custom property."""
-    return isinstance(value, str) and _match_key(value) is not None
+    return isinstance(value, str) and _parse_mtaq_key.call(value) is not None
+
+
+def _read_mtaq_key(text: str) -> StoredKey | None:
+    match = _match_key(text)
+    if match is None:
+        return None
+    name, copies, header_bytes, size_bytes, checksum = match.groups()
+    return StoredKey(name, int(copies), int(header_bytes), int(size_bytes), checksum)
+
+
+_parse_mtaq_key: Final = LastCall(_read_mtaq_key)
 
 
 def parse_key(text: str) -> StoredKey:
@@ -83,10 +96,8 @@ def parse_key(text: str) -> StoredKey:
     Raises:
         ValueError: It is not a valid object name.
     """
-    match = _match_key(text)
-    if match is not None:
-        name, copies, header_bytes, size_bytes, checksum = match.groups()
-        return StoredKey(name, int(copies), int(header_bytes), int(size_bytes), checksum)
+    if (key := _parse_mtaq_key.call(text)) is not None:
+        return key
     if not _is_external_name(text):
         raise ValueError("expected the name of an object in the message store")
     key_bytes = text.encode()

@@ -53,6 +53,7 @@ class Wire(asyncio.Protocol):
         self._handlers: dict[int, FrameHandler] = {0: self._handle_connection_frame}
         self._channels: dict[int, ChannelWire] = {}
         self._partial_frame = b""
+        self._missing_bytes = 0  # of that frame, if its header has arrived
         self._is_amqp = True
         self._forwarded_at = self._loop.time()
         self._unsent_frames: list[bytes | memoryview] = []
@@ -86,9 +87,16 @@ class Wire(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Split *data* into frames and dispatch them."""
-        data = self._partial_frame + data if self._partial_frame else data
+        missing_bytes = self._missing_bytes
+        if 0 < missing_bytes < len(data):  # copy only the rest of the partial frame, not all that follows it
+            self._split_frames(self._partial_frame + data[:missing_bytes], 0)
+            self._split_frames(data, missing_bytes)
+        else:
+            self._split_frames(self._partial_frame + data, 0)
+
+    def _split_frames(self, data: bytes, offset: int) -> None:
         unhandled_frames: list[bytes] = []
-        offset = 0
+        self._missing_bytes = 0
         while self._is_amqp and len(data) - offset >= FRAME.size:
             frame_type, channel, size = FRAME.unpack_from(data, offset)
             payload_start = offset + FRAME.size
@@ -96,6 +104,7 @@ class Wire(asyncio.Protocol):
             if frame_type not in FRAME_TYPES or data[end : end + 1] not in (END, b""):
                 self._is_amqp = False  # let aiormq report the protocol error
             elif end >= len(data):
+                self._missing_bytes = end + 1 - len(data)
                 break
             else:
                 handler = self._handlers.get(channel)

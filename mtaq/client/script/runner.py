@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import gc
 import logging
 import signal
 from collections.abc import Callable
@@ -71,6 +72,7 @@ class ScriptRunner:
                 asyncio.get_running_loop().add_signal_handler(signum, self._stop)
             if self._reloader is not None:
                 tasks.keep_running(functools.partial(self._reload_after_edits, self._reloader))
+            gc.freeze()  # or every full collection would scan all imported modules
             await self._consumption.start()
             _log.info("running %s on queue %s", self._path, self._options.queue)
             await self._dispatch()

@@ -116,8 +116,10 @@ class ScriptWorkers:
         return run
 
     def _report(self, result: HandlerResult) -> None:
-        with contextlib.suppress(RuntimeError):  # the runner has given up waiting, and returned the message
+        try:
             self._result_caller.call(self._on_result, result)
+        except RuntimeError:  # the runner has given up waiting, and returned the message
+            return
 
 
 def call_handler(handler: Handler, message: ScriptMessage) -> HandlerResult:

@@ -41,6 +41,7 @@ class ClaimedMessage:
         copy_number: Its ordinal among identical messages without an AMQP ``message_id``; 0 if it has one.
         nonce: A random value that tells it apart from those messages; empty if it has a ``message_id``.
         has_legacy_ids: See ``mtaq.storage.journal.codec``, which alone uses this.
+        stored_names: The objects in the message store that it refers to, once they have been searched for.
     """
 
     delivery: QueueDelivery
@@ -51,6 +52,7 @@ class ClaimedMessage:
     copy_number: int = 0
     nonce: bytes = b""
     has_legacy_ids: bool = False
+    stored_names: list[str] | None = None
 
     @property
     def id_seed(self) -> bytes:
