@@ -297,8 +297,8 @@ class Consumption:
 
     def _build_message(self, delivery: QueueDelivery, properties: dict[str, Any]) -> Message:
         message = self._message_factory(delivery, properties, self.handle_failure)
-        message.store, message.outbox = self._store, self._outbox
-        message.on_forward = self._forward_window.submit
+        # This bypasses the slow check that catches a script's mistaken assignments.
+        vars(message).update(store=self._store, outbox=self._outbox, on_forward=self._forward_window.submit)
         return message
 
     def copy_for_retry(self, message: Message) -> Message:

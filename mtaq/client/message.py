@@ -81,7 +81,11 @@ class Message(EditableMessage):
     Under ``mtaq script``, ``handle`` gets a ``ScriptMessage``, which needs no block.
     """
 
-    # An assignment goes through ``__setattr__``, which is slow, so the private attributes are initialized without one.
+    # An assignment goes through ``__setattr__``, which is slow, so the constructor has as few as possible.
+    outbox = "outbox"  #: the queue that decisions and Bcc copies are published to
+    #: Publishes the forwards and then acknowledges the message; set by the consumer.
+    on_forward: Callable[[QueueDelivery, Sequence[Publication]], None] | None = None
+    was_processed = False  #: already processed by this script in a batch that failed
     _identity: CopyIdentity
     _received_mail: list[Any] | None
     _original_key: Any
@@ -100,11 +104,6 @@ class Message(EditableMessage):
         self.consumed = consumed
         #: The AMQP ``message_id`` to keep when the message is retried or dead-lettered.
         self.amqp_id = self.origin or str(uuid.uuid4())
-        self.outbox = "outbox"  #: the queue that decisions and Bcc copies are published to
-        #: Publishes the forwards and then acknowledges the message; set by the consumer.
-        self.on_forward: Callable[[QueueDelivery, Sequence[Publication]], None] | None = None
-        self.was_processed = False  #: already processed by this script in a batch that failed
-        self.store = None
         vars(self).update(
             _json=properties,
             _identity=identify(self.amqp_id, consumed.body, properties),  # before the script changes anything
