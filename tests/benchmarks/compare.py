@@ -43,6 +43,7 @@ class Row:
     Attributes:
         size_kb: The size of each message, or ``None`` for the office mix.
         counted_messages: The number of messages whose instructions are counted, or 0 if the row only measures time.
+            With too few, opening connections distorts the count; with too many, slowed delivery parks mail.
     """
 
     what: str
@@ -51,7 +52,7 @@ class Row:
     recipients: int = 1
     reuse: bool = True
     variant: plan.Variant = plan.PLAIN
-    counted_messages: int = 200
+    counted_messages: int = 400
 
     def __str__(self) -> str:
         size = "" if self.size_kb is None else f", {self.size_kb} KB"

@@ -33,8 +33,9 @@ _MAX_RUN_LINES: Final = 1024
 _MAX_RUN_BYTES: Final = 128 * 1024
 #: Other lines are checked in blocks of this size, each extended to the end of its line.
 _BLOCK_BYTES: Final = 4096
-#: Text near a dot probably has more dots, so this much of it is searched in one call.
-_DOT_WINDOW_BYTES: Final = 2048
+#: Text near a dot probably has more dots, so a window of it is searched in one call. Each window is twice the last.
+_MIN_DOT_WINDOW_BYTES: Final = 512
+_MAX_DOT_WINDOW_BYTES: Final = 4096
 
 _BARE_LF_AND_DOT: Final = re.compile(rb"(?<!\r)\n\.")
 _CRS_AND_LF: Final = re.compile(rb"\r+\n")
@@ -122,11 +123,13 @@ def find_leading_dot(content: bytes, start: int = 0) -> int:
 
     Base64 has no dots, and searching for a single byte skips it many times faster than searching for three.
     """
+    window_bytes = _MIN_DOT_WINDOW_BYTES
     while (dot := content.find(_DOT, start)) >= 0:
-        position = content.find(b"\r\n.", max(dot - 2, start), dot + _DOT_WINDOW_BYTES)
+        position = content.find(b"\r\n.", max(dot - 2, start), dot + window_bytes)
         if position >= 0:
             return position
-        start = dot + _DOT_WINDOW_BYTES - 2
+        start = dot + window_bytes - 2
+        window_bytes = min(2 * window_bytes, _MAX_DOT_WINDOW_BYTES)
     return -1
 
 

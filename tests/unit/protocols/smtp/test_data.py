@@ -154,3 +154,8 @@ def test_leading_dot_is_found_at_any_distance_from_an_earlier_dot():
 def test_streaming_dot_stuffer_matches_whole_content(blocks: list[bytes]):
     stuffer = DotStuffer()
     assert b"".join([*map(stuffer.feed, blocks), stuffer.finish()]) == stuff_dots(b"".join(blocks))
+
+
+def test_leading_dot_is_found_at_every_offset_in_text_full_of_other_dots():
+    for offset in range(9000):
+        assert find_leading_dot(b"." * offset + b"\r\n.") == offset
