@@ -7,6 +7,7 @@ processing a message, so messages are fetched in chunks and settled without wait
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
 import functools
 import signal
@@ -68,6 +69,7 @@ T = TypeVar("T")
 _MAX_CHUNK_MESSAGES = 32
 _MAX_CHUNK_BYTES = 1 << 20
 _SIGNAL_CHECK_INTERVAL_S = 1.0
+_EXIT_TIMEOUT_S = 1.0
 
 
 class _LoopThread:
@@ -79,9 +81,20 @@ class _LoopThread:
         self.call = LoopCaller(self._loop).call
         self._thread = threading.Thread(target=self._loop.run_forever, name="mtaq.client", daemon=True)
         self._thread.start()
+        self._is_exiting = False
+        atexit.register(self._stop_at_exit)
+
+    def _stop_at_exit(self) -> None:
+        """Stop the thread of a connection that was left open: uvloop can crash if it outlives the interpreter."""
+        if self._thread.is_alive():
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join(_EXIT_TIMEOUT_S)
+            self._is_exiting = True
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run *coroutine* on the loop and wait for the result. Interrupting the caller cancels it."""
+        if self._is_exiting and threading.current_thread() is threading.main_thread():  # a later exit handler
+            return self._loop.run_until_complete(coroutine)
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         try:
             # A signal that reaches another thread does not end the wait, and its handler runs only in the main thread.
@@ -100,7 +113,8 @@ class _LoopThread:
 
     def close(self) -> None:
         """Cancel any remaining tasks and stop the thread."""
-        asyncio.run_coroutine_threadsafe(_cancel_other_tasks(), self._loop).result()
+        self.run(_cancel_other_tasks())
+        atexit.unregister(self._stop_at_exit)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
