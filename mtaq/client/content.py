@@ -48,6 +48,8 @@ class MessageContent(MutableMapping[str, Any]):
     _true_extracted: dict[str, Any] | None = None  # ``extracted`` without any changes that the script makes to it
     _was_read_from_store = False
     _was_edited = False
+    #: Names the first parser limit that hid something which the script asked for; empty if there was none.
+    _unread_reason: str = ""
     _stored_copy: tuple[object, dict[str, Any]] | None = None  # inline content, and the properties that replace it
 
     @property
