@@ -146,6 +146,13 @@ class MessageContent(MutableMapping[str, Any]):
             self._editor, self._editor_source = BodyEditor(b"".join(self.blocks())), self._get_content_values()
         return self._editor
 
+    def _record_limit(self, request: str, limit: str) -> None:
+        """Record that *limit*, unless it is empty, hid some of what the script asked for with *request*."""
+        if limit and not self._unread_reason:
+            self._unread_reason = (
+                f"The script used message.{request}, but mtaq could not read all of the mail: it has {limit}"
+            )
+
     def _get_content_values(self) -> list[Any]:
         return [self._json.get(name) for name in (*CONTENT_PROPERTIES, *STORED_PROPERTIES)]
 

@@ -11,7 +11,7 @@ import warnings
 from abc import abstractmethod
 from email.message import EmailMessage
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from mtaq.client.content import MessageContent
 from mtaq.client.headers import HeaderView
@@ -145,10 +145,16 @@ class EditableMessage(MessageContent):
     def subject(self, text: str | None) -> None:
         if text is None:
             del HeaderView(self)["Subject"]
-        elif _check_text("subject", text) != self.subject:
+        elif _check_text("subject", text) != next(iter(HeaderView(self)._peek("Subject")), ""):
             HeaderView(self)["Subject"] = text
 
     # The body.
+
+    def _open_body(self, request: str, view: Literal["attachments", "text", "html", "bodies"]) -> BodyEditor:
+        """Return the editor for a *request* of the script that needs all of *view*."""
+        editor = self._get_editor()
+        self._record_limit(request, editor.find_exceeded_limit(view))
+        return editor
 
     @property
     def content(self) -> bytes:
@@ -188,11 +194,11 @@ class EditableMessage(MessageContent):
 
         Assigning it leaves the HTML unchanged.
         """
-        return self._get_editor().text
+        return self._open_body("text", "text").text
 
     @text.setter
     def text(self, text: str) -> None:
-        editor = self._get_editor()
+        editor = self._open_body("text", "bodies")
         is_protected = editor.is_protected
         if editor.set_text(_check_text("text", text)):
             self._is_text_assigned = True
@@ -204,11 +210,11 @@ class EditableMessage(MessageContent):
 
         Assigning it leaves the plain text unchanged, and an empty string removes the HTML.
         """
-        return self._get_editor().html
+        return self._open_body("html", "html").html
 
     @html.setter
     def html(self, markup: str) -> None:
-        editor = self._get_editor()
+        editor = self._open_body("html", "bodies")
         is_protected, self._is_html_assigned = editor.is_protected, True
         if editor.set_html(_check_text("html", markup)):
             self._note_signature(is_protected)
@@ -216,7 +222,7 @@ class EditableMessage(MessageContent):
     @property
     def reply_text(self) -> str:
         """The plain text without the quoted or forwarded original; the whole text if nothing else would remain."""
-        return self._get_editor().reply_text
+        return self._open_body("reply_text", "text").reply_text
 
     def append(self, text: str, html: str | None = None) -> bool:
         """Add a paragraph to the end of the plain text and of the HTML, whichever the message has.
@@ -234,6 +240,7 @@ class EditableMessage(MessageContent):
         if editor.is_protected:
             self.add_note(APPEND_SKIPPED_NOTE)
             return False
+        self._record_limit("append()", editor.find_append_limit())
         editor.append(text, html)
         if editor.has_tnef_body:
             self.add_note(TNEF_NOTE)
@@ -249,7 +256,7 @@ class EditableMessage(MessageContent):
         """
         from mtaq.client.attachments import AttachmentList, MessageAttachment  # slow to import
 
-        editor = self._get_editor()
+        editor = self._open_body("attachments", "attachments")
         files = AttachmentList(
             MessageAttachment.bind(file, partial(self._remove_attachment, editor, file)) for file in editor.attachments
         )
@@ -261,6 +268,7 @@ class EditableMessage(MessageContent):
         editor = self._get_editor()
         if editor is not source:  # the script has replaced the content since it listed the file
             file = next((each for each in editor.attachments if each == file), file)
+        self._record_limit("attachments", editor.find_removal_limit(file))
         is_signed = editor.is_signed(file)
         editor.remove(file, note)
         self._note_signature(is_signed)
@@ -331,7 +339,7 @@ class EditableMessage(MessageContent):
 
     def _review_edits(self) -> None:
         """Report the changes that delivery would ignore. Called before the message is published to the outbox."""
-        if self._is_text_assigned and not self._is_html_assigned and self.html:
+        if self._is_text_assigned and not self._is_html_assigned and self._get_editor().html:
             self.add_note(HTML_UNCHANGED_NOTE)
         if self._true_extracted and (names := self._find_extracted_changes()):
             advice = "use message.subject, message.headers or another attribute"

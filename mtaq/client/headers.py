@@ -9,7 +9,12 @@ from typing import Any
 from mtaq.client.content import MessageContent
 from mtaq.model.errors import BadMessage
 from mtaq.protocols.mime.edit import edit_headers
-from mtaq.protocols.mime.header_text import decode_header_text, encode_header_text
+from mtaq.protocols.mime.header_text import (
+    decode_header_text,
+    encode_header_text,
+    find_header_limit,
+    find_header_values,
+)
 from mtaq.protocols.mime.headers import header_end, headers_to_dict
 
 
@@ -26,7 +31,7 @@ class HeaderView(MutableMapping[str, str]):
     def __init__(self, message: MessageContent) -> None:
         self._message = message
 
-    def _read(self) -> dict[str, str | list[str]]:
+    def _read(self) -> bytes:
         content, edits = self._message._read_header(), self._message._json.get("headers")
         try:
             content[: header_end(content)].decode()
@@ -36,30 +41,46 @@ class HeaderView(MutableMapping[str, str]):
         if edits and isinstance(edits, Mapping):
             with contextlib.suppress(BadMessage):  # delivery reports that
                 content = edit_headers(content, edits, smtputf8=True)
-        return headers_to_dict(content)
+        return content
+
+    def _read_values(self, name: str, *, only_first: bool = False) -> list[str]:
+        values, limit = find_header_values(self._read(), name, only_first=only_first)
+        self._message._record_limit(f"headers[{name!r}]", limit)
+        return values
+
+    def _read_names(self) -> list[str]:
+        content = self._read()
+        self._message._record_limit("headers", find_header_limit(content))
+        return list(headers_to_dict(content))
+
+    def _peek(self, name: str) -> list[str]:
+        """Like ``get_all``, for values that the script does not see."""
+        return [decode_header_text(name, value) for value in find_header_values(self._read(), name)[0]]
 
     def get_all(self, name: str) -> list[str]:
         """Return every value of the header *name*, from top to bottom; an empty list if there is none."""
-        values = self._read().get(name.lower(), [])
-        return [decode_header_text(name, value) for value in ([values] if isinstance(values, str) else values)]
+        return [decode_header_text(name, value) for value in self._read_values(name)]
 
     def __getitem__(self, name: str) -> str:
-        for value in self.get_all(name):
-            return value
+        for value in self._read_values(name, only_first=True):
+            return decode_header_text(name, value)
         raise KeyError(name)
 
+    def __contains__(self, name: object) -> bool:
+        return isinstance(name, str) and bool(self._peek(name))
+
     def __iter__(self) -> Iterator[str]:
-        return iter(self._read())
+        return iter(self._read_names())
 
     def __len__(self) -> int:
-        return len(self._read())
+        return len(self._read_names())
 
     def __repr__(self) -> str:
-        return f"<HeaderView {', '.join(self)}>"
+        return f"<HeaderView {', '.join(headers_to_dict(self._read()))}>"
 
     def __setitem__(self, name: str, text: str) -> None:
         value = self._encode(name, text)
-        if self.get_all(name) != [text]:
+        if self._peek(name) != [text]:
             self._edit(name, {"replace": {name: value}})
             self._cancel_json_edits(name)
 
@@ -72,7 +93,7 @@ class HeaderView(MutableMapping[str, str]):
         """Add the header *name* with the value *text* above the others, and keep any that have the same name."""
         value, edits = self._encode(name, text), self._message._json.get("headers")
         if isinstance(edits, Mapping) and _without_header(edits, name) != edits:  # they would be applied to it too
-            values = self._read().get(name.lower(), [])
+            values = self._read_values(name)
             self._edit(name, {"remove": name, "append": {name: values}})
             self._cancel_json_edits(name)
         self._edit(name, {"prepend": {name: value}})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import cached_property
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from mtaq.protocols.mime import tnef
 from mtaq.protocols.mime.describe import PartReader
@@ -68,7 +68,37 @@ class Body:
         self._decoded: dict[MimePart, DecodedPart] = {}
         #: The first ``winmail.dat``, with its text and HTML. Decoding RTF is slow, so only one body is read.
         self._tnef_body: tuple[MimePart | None, str, str] = (None, "", "")
+        # Descriptions of the limits that were exceeded.
+        self._tnef_file_limits: list[str] = []
+        self._tnef_body_limits: list[str] = []
+        self._conversion_limit = ""
         self._decode_leaves()
+        parts = (self.root, *(child for part in self.root.walk() for child in part.children))
+        self._unread_parts = [part for part in parts if part.exceeded_limit]
+        self._unread_bodies = [part for part in self._unread_parts if self._may_hide_body(part)]
+
+    def _may_hide_body(self, part: MimePart) -> bool:
+        is_file = part in self._decoded and self._decoded[part].kind == "file"
+        return not is_file or part.media_type.startswith("multipart/") or (part.parent or part).has_unread_delimiters
+
+    def find_exceeded_limit(self, view: Literal["attachments", "text", "html", "bodies"]) -> str:
+        """Describe a parser limit that hides some of *view*, as in "more than 1,000 MIME parts"; empty if none does.
+
+        Args:
+            view: An attribute, or ``bodies`` for the parts that replacing the text or HTML has to find.
+        """
+        if parts := self._unread_parts if view == "attachments" else self._unread_bodies:
+            return parts[0].exceeded_limit
+        if view == "attachments":
+            return next(iter(self._tnef_file_limits), "")
+        if self._tnef_body_limits:  # reading uses that body only if there is no other
+            kinds = {"text": ("text", "html"), "html": ("html",), "bodies": ()}[view]
+            if not any(each.kind in kinds and each.text.strip() for each in self._decode_leaves().values()):
+                return self._tnef_body_limits[0]
+        if view == "text":
+            _ = self.text  # converts the HTML
+            return self._conversion_limit
+        return ""
 
     def _decode_leaves(self) -> dict[MimePart, DecodedPart]:
         """Return the content of each leaf part, in order. A part is decoded only once."""
@@ -89,11 +119,15 @@ class Body:
         )
 
     def _decode_tnef(self, part: MimePart, container: Attachment) -> DecodedPart:
-        files, has_all_files = tnef.unpack(container.content)
+        files, has_all_files = tnef.unpack(container.content, limits=self._tnef_file_limits)
         body = None
         if self._tnef_body[0] is None:
-            body = tnef.read_body(container.content)
+            body = tnef.read_body(container.content, limits=self._tnef_body_limits)
             self._tnef_body = (part, *(body or ("", "")))
+        else:
+            limits: list[str] = []
+            if any(tnef.read_body(container.content, limits=limits, max_rtf_bytes=0) or limits):
+                self._tnef_body_limits.append("a body in a winmail.dat other than the first")
         is_complete = body is not None and has_all_files and bool(files or any(body))
         return DecodedPart("tnef", "", (*(() if is_complete else (container,)), *(Attachment(*file) for file in files)))
 
@@ -126,7 +160,9 @@ class Body:
             for parts in self._group_bodies()
         )
         text = "\n".join(filter(None, texts))
-        return text if text.strip() else _choose_text([self._tnef_body[1]], [self._tnef_body[2]], budget)
+        text = text if text.strip() else _choose_text([self._tnef_body[1]], [self._tnef_body[2]], budget)
+        self._conversion_limit = budget.exceeded_limit
+        return text
 
     @cached_property
     def html(self) -> str:

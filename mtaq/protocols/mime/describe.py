@@ -12,7 +12,15 @@ from functools import cached_property
 from typing import Any
 
 from mtaq.protocols.mime.charsets import decode, find_html_charset, find_message_charset
-from mtaq.protocols.mime.entity import MAX_DEPTH, MAX_PARTS, Entity, iter_child_spans, parse_entity, parse_parameters
+from mtaq.protocols.mime.entity import (
+    MAX_DEPTH,
+    MAX_PARTS,
+    Entity,
+    find_child_delimiters,
+    iter_part_spans,
+    parse_entity,
+    parse_parameters,
+)
 from mtaq.protocols.mime.tnef import is_tnef, unpack
 from mtaq.protocols.mime.transfer import decode_body
 
@@ -21,6 +29,7 @@ MAX_TEXT_LENGTH = 262_144
 #: More than any charset needs for that many characters.
 _MAX_TEXT_BYTES = 8 * MAX_TEXT_LENGTH
 _MAX_NAME_LENGTH = 255
+_NAME_END_LENGTH = 32
 _MAX_HEADER_BYTES = 16_384
 _BODY_KINDS = {"text/plain": "text", "text/html": "html"}
 
@@ -65,7 +74,12 @@ class PartReader:
             start, end, depth, group = stack.pop()
             entity = parse_entity(self._content, start, end)
             media_type = entity.media_type
-            children = list(iter_child_spans(self._content, entity)) if media_type.startswith("multipart/") else []
+            children: list[tuple[int, int]] = []
+            if media_type.startswith("multipart/"):
+                delimiters = find_child_delimiters(self._content, entity)
+                children = list(iter_part_spans(self._content, delimiters, end))
+                self.truncated |= delimiters.is_truncated
+            self.truncated |= bool(entity.find_exceeded_limit())
             if group is None and (not children or media_type == "multipart/alternative"):
                 group = start
             if not children:
@@ -85,7 +99,7 @@ class PartReader:
         name = parse_parameters(value).get("filename")
         name = name or parse_parameters(self._get_header(entity, b"content-type")).get("name", "")
         kind = None if disposition == "attachment" or name else _BODY_KINDS.get(entity.media_type)
-        return kind, disposition, name[:_MAX_NAME_LENGTH]
+        return kind, disposition, name
 
     def decode_text(self, entity: Entity, data: bytes) -> str:
         """Decode the *data* of a text part, guessing the charset if the part declares none."""
@@ -133,7 +147,7 @@ class _BodySummary(PartReader):
             self._texts[kind].append(text[:remaining_chars])
 
     def _add_attachment(self, entity: Entity, data: bytes, disposition: str, name: str) -> None:
-        attachment = _describe_attachment(name, entity.media_type, data)
+        attachment = self._describe_attachment(name, entity.media_type, data)
         if disposition:
             attachment["disposition"] = disposition
         if cid := entity.text(b"content-id").strip(" \t<>")[:_MAX_NAME_LENGTH]:
@@ -142,9 +156,10 @@ class _BodySummary(PartReader):
         if is_tnef(entity.media_type, data):
             embedded_files, is_complete = unpack(data)
             self.truncated = self.truncated or not is_complete
-            container_name = name or "winmail.dat"
+            container_name = attachment.get("filename", "winmail.dat")
             self._attachments += [
-                _describe_attachment(*embedded_file) | {"container": container_name} for embedded_file in embedded_files
+                self._describe_attachment(*embedded_file) | {"container": container_name}
+                for embedded_file in embedded_files
             ]
 
     def to_json(self) -> dict[str, Any]:
@@ -154,11 +169,12 @@ class _BodySummary(PartReader):
             result["truncated"] = True
         return result
 
-
-def _describe_attachment(name: str, media_type: str, data: bytes) -> dict[str, Any]:
-    attachment: dict[str, Any] = {"filename": name} if name else {}
-    return attachment | {
-        "type": media_type,
-        "size": len(data),
-        "sha256": hashlib.sha256(data).hexdigest(),
-    }
+    def _describe_attachment(self, name: str, media_type: str, data: bytes) -> dict[str, Any]:
+        if len(name) > _MAX_NAME_LENGTH:  # filters look at the extension
+            name, self.truncated = name[: _MAX_NAME_LENGTH - _NAME_END_LENGTH] + name[-_NAME_END_LENGTH:], True
+        attachment: dict[str, Any] = {"filename": name} if name else {}
+        return attachment | {
+            "type": media_type[:_MAX_NAME_LENGTH],
+            "size": len(data),
+            "sha256": hashlib.sha256(data).hexdigest(),
+        }

@@ -132,6 +132,18 @@ class BodyEditor(Body):
                     self._wrap(part, "mixed").insert(1, make_text_part(addition, "plain" if kind == "text" else kind))
                 self._finish()
 
+    def find_append_limit(self) -> str:
+        """Describe a parser limit that could keep the reader from seeing a footer; empty if there is none."""
+        if not self._unread_bodies:
+            return ""
+        bodies = [part for part in self._find_last_bodies().values() if self._decoded[part].text.strip()]
+        edited_parts = {each for part in bodies for each in (part, *part.iter_ancestors())}
+        for part in self._unread_bodies:
+            is_alternative = any(each.media_type == "multipart/alternative" for each in part.iter_ancestors())
+            if not bodies or part in edited_parts or is_alternative:
+                return part.exceeded_limit
+        return ""
+
     def _find_last_bodies(self) -> dict[str, MimePart]:
         """Return the last ``text`` and ``html`` parts that the reader sees as the message's own body."""
         last_parts: dict[str, MimePart] = {}
@@ -183,6 +195,13 @@ class BodyEditor(Body):
                 self._add_to_root(note_part)
         self._finish()
 
+    def find_removal_limit(self, file: Attachment) -> str:
+        """Describe a parser limit because of which removing *file* from a ``winmail.dat`` would lose the only text."""
+        part = self._find_part(file) if self._tnef_body_limits else None
+        if part is None or self._decoded[part].kind != "tnef" or tnef.is_tnef(file.content_type, file.content):
+            return ""
+        return "" if self.text.strip() else self._tnef_body_limits[0]
+
     def is_signed(self, file: Attachment) -> bool:
         """Return whether *file* is within a signed or encrypted part."""
         part = self._find_part(file)
@@ -224,7 +243,8 @@ class BodyEditor(Body):
 
     def _add_to_root(self, part: MimePart) -> None:
         root = self.root
-        if root.media_type != "multipart/mixed" or not root.children or b"--" + root.boundary in part.body:
+        is_extensible = root.media_type == "multipart/mixed" and root.children and not root.has_unread_delimiters
+        if not is_extensible or b"--" + root.boundary in part.body:
             root = self._wrap(root, "mixed", part.body)
         root.insert(len(root.children), part)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import heapq
 import re
 from collections.abc import Iterator
+from itertools import islice
 from typing import NamedTuple
 
 from mtaq.protocols.mime.charsets import decode
@@ -37,9 +38,7 @@ _BOUNDARY_PATTERN = re.compile(
     % (_MAX_BOUNDARY_LENGTH, _MAX_BOUNDARY_LENGTH),
     re.IGNORECASE,
 )
-_PARAMETER_PATTERN = re.compile(
-    r""";\s*([^\s=;*"]{1,60})(\*[0-9]{0,3}\*?)?\s*=\s*("(?:[^"\\]|\\.)*+"?|[^;]*)""", re.DOTALL
-)
+_PARAMETER_PATTERN = re.compile(r""";\s*([^\s=;*"]++)(\*[0-9]*+\*?)?\s*=\s*("(?:[^"\\]|\\.)*+"?|[^;]*)""", re.DOTALL)
 _QUOTED_PAIR = re.compile(r"\\(.)", re.DOTALL)
 _PERCENT_ESCAPE_PATTERN = re.compile(rb"%([0-9A-Fa-f]{2})")
 
@@ -82,12 +81,24 @@ class Entity(NamedTuple):
     def media_type(self) -> str:
         """The first content type, lowercased and without parameters; ``text/plain`` if missing or invalid."""
         media_type = self.text(b"content-type").partition(";")[0].strip().lower()
-        return media_type if re.fullmatch(r"[!-~]{1,80}/[!-~]{1,80}", media_type) else "text/plain"
+        return media_type if "/" in media_type[1:-1] and re.fullmatch(r"[!-~]+", media_type) else "text/plain"
 
     @property
     def encoding(self) -> str:
         """The first content transfer encoding in lower case; empty when there is none."""
         return self.text(b"content-transfer-encoding").strip(" \t;").lower()
+
+    def find_exceeded_limit(self) -> str:
+        """Describe the limit that keeps a header from being read completely; empty if there is none."""
+        for name in (b"content-type", b"content-disposition", b"content-transfer-encoding", b"content-id"):
+            value = next(iter(self.values(name)), b"")
+            if len(value) > _MAX_VALUE_BYTES:
+                return f"a {name.decode().title()} header of more than {_MAX_VALUE_BYTES:,} bytes"
+            if value.count(b";") > _MAX_PARAMETERS and any(
+                islice(_PARAMETER_PATTERN.finditer(self.text(name)), _MAX_PARAMETERS, None)
+            ):
+                return f"a {name.decode().title()} header with more than {_MAX_PARAMETERS} parameters"
+        return ""
 
 
 class Delimiters(NamedTuple):
@@ -96,10 +107,12 @@ class Delimiters(NamedTuple):
     Attributes:
         lines: ``(start, end, is_closing)`` for each delimiter line.
         ambiguous: Offsets of lines that only some clients treat as delimiters.
+        is_truncated: Whether the search stopped before the last such line.
     """
 
     lines: list[tuple[int, int, bool]]
     ambiguous: list[int]
+    is_truncated: bool = False
 
 
 def parse_entity(content: bytes | bytearray, start: int, end: int) -> Entity:
@@ -143,7 +156,7 @@ def find_delimiters(content: bytes | bytearray, boundary: bytes, start: int, end
     next_position = start
     for position in heapq.merge(first_line, *other_lines):
         if len(result.lines) > MAX_PARTS or len(result.ambiguous) > MAX_PARTS:
-            break
+            return result._replace(is_truncated=True)
         if position < next_position:
             continue
         next_position = position + len(dash_boundary)
@@ -170,12 +183,17 @@ def iter_part_spans(content: bytes | bytearray, delimiters: Delimiters, end: int
             yield start, stop
 
 
+def find_child_delimiters(content: bytes | bytearray, entity: Entity) -> Delimiters:
+    """Find the delimiter lines of a multipart entity; there are none if it has no boundary."""
+    boundary = parse_parameters(entity.text(b"content-type")).get("boundary", "").rstrip()
+    if not boundary:
+        return Delimiters([], [])
+    return find_delimiters(content, boundary.encode("utf-8", "replace"), entity.body_start, entity.end)
+
+
 def iter_child_spans(content: bytes | bytearray, entity: Entity) -> Iterator[tuple[int, int]]:
     """Yield the start and end offsets of a multipart entity's children, or nothing if it has no boundary."""
-    boundary = parse_parameters(entity.text(b"content-type")).get("boundary", "").rstrip()
-    if boundary:
-        delimiters = find_delimiters(content, boundary.encode("utf-8", "replace"), entity.body_start, entity.end)
-        yield from iter_part_spans(content, delimiters, entity.end)
+    return iter_part_spans(content, find_child_delimiters(content, entity), entity.end)
 
 
 def iter_preamble_and_epilogue_spans(
@@ -228,7 +246,7 @@ def parse_parameters(value: str) -> dict[str, str]:
 
 def _join_continuations(sections: list[tuple[str, str]]) -> str:
     """Join and decode parameter continuations (RFC 2231 §3, §4)."""
-    sections.sort(key=lambda piece: int(piece[0].strip("*") or 0))
+    sections.sort(key=lambda piece: float(piece[0].strip("*") or 0))  # int() rejects very long numbers
     charset, data = "", b""
     for index, (section, text) in enumerate(sections):
         if not section.endswith("*"):

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 #: The number of tags, attributes and character references that are interpreted in one message.
 MAX_TOKENS = 200_000
+_TOKEN_LIMIT = f"more than {MAX_TOKENS:,} HTML tags, attributes and character references"
 #: Deeper lists are not indented further.
 _MAX_LIST_DEPTH = 5
 _LIST_INDENT = 4
@@ -21,12 +22,13 @@ _BULLETS = "**+o-*"  # by depth
 
 #: A tag, a comment or a declaration (HTML Standard §13.2.5). The repeat is bounded because each round needs memory.
 _TAG = re.compile(
-    r"""<(?:(/?)([a-zA-Z][^\s/>]*+)((?>(?:[^=>]*+=\s*+(?:"[^"]*+"?|'[^']*+'?|[^\s>]*+)){0,1000})[^>]*+)>?"""
+    r"""<(?:(/?)([a-zA-Z][^\s/>]*+)((?>(?:[^=>]*+=\s*+(?:"[^"]*+"?|'[^']*+'?|[^\s>]*+)){0,1000})([^>]*+))>?"""
     r"|!--(?:-?>|.*?(?:--!?>|\Z))|[!?/][^>]*+>?)",
     re.DOTALL,
 )
 _ATTRIBUTE = re.compile(r"""([^\s/=]++)(?:\s*+=\s*+(?:"([^"]*+)"?|'([^']*+)'?|(\S*+)))?""")
-_REFERENCE = re.compile(r"&(?:#[0-9]{1,20}|#[xX][0-9a-fA-F]{1,20}|[a-zA-Z][a-zA-Z0-9]{1,31});?")
+_REFERENCE = re.compile(r"&(?:#0*[0-9]{1,20}|#[xX]0*[0-9a-fA-F]{1,20}|[a-zA-Z][a-zA-Z0-9]{1,31});?")
+_LEADING_ZEROS = re.compile("(?<=#)0+")  # int() rejects very long numbers
 _DISPLAY = re.compile(r"(?<![\w-])display\s*+:\s*+([\w-]++)")
 _is_preformatted = re.compile(r"white-space\s*+:\s*+pre").search
 _CONTROL_CHARACTERS = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\x85\u2028\u2029\ud800-\udfff\ufffe\uffff]")
@@ -56,6 +58,7 @@ class Budget:
     """The number of tokens that may still be interpreted. All parts of a message share one budget."""
 
     tokens: int = MAX_TOKENS
+    exceeded_limit: str = ""  #: describes the limit that left some markup uninterpreted
 
 
 def _shorten_url(url: str) -> str:
@@ -104,6 +107,8 @@ class _Converter:
                 self._add_text(markup[position : tag.start()])
             self._budget.tokens -= 1
             position, name = tag.end(), (tag[2] or "").lower()
+            if tag[4] and "=" in tag[4]:  # the tag may not end here
+                self._budget.exceeded_limit = "an HTML tag with more than 1,000 attributes"
             if tag[1]:
                 self._end_tag(name)
             elif name in _RAW_TEXT_ENDS:
@@ -114,7 +119,10 @@ class _Converter:
                 self._start_tag(name, tag[3])
         if self._budget.tokens <= 0:
             self._close_from(1)  # or all the rest could be hidden or quoted
-        self._add_text(_TAG.sub(" ", markup[position:]))
+        rest, tag_count = _TAG.subn(" ", markup[position:])
+        if tag_count:
+            self._budget.exceeded_limit = _TOKEN_LIMIT
+        self._add_text(rest)
         self._close_from(1)
         return "".join(self._writer.pieces)
 
@@ -129,9 +137,14 @@ class _Converter:
     def _decode_references(self, text: str, *, is_url: bool = False) -> str:
         def decode(match: re.Match[str]) -> str:
             is_parameter = is_url and not match[0].endswith(";")  # as in "?a=1&copy=2"
-            return match[0] if is_parameter else html.unescape(match[0])
+            return match[0] if is_parameter else html.unescape(_LEADING_ZEROS.sub("0", match[0]))
 
-        if "&" not in text or self._budget.tokens <= 0:
+        if "&" not in text:
+            return text
+        tokens = max(self._budget.tokens, 0)
+        if text.count("&") > tokens and any(islice(_REFERENCE.finditer(text), tokens, None)):
+            self._budget.exceeded_limit = _TOKEN_LIMIT
+        if not tokens:
             return text
         text, count = _REFERENCE.subn(decode, text, self._budget.tokens)
         self._budget.tokens -= count
@@ -172,7 +185,10 @@ class _Converter:
 
     def _parse_attributes(self, text: str) -> dict[str, str]:
         attributes: dict[str, str] = {}
-        for match in islice(_ATTRIBUTE.finditer(text), max(self._budget.tokens, 0)):
+        for match in _ATTRIBUTE.finditer(text):
+            if self._budget.tokens <= 0:
+                self._budget.exceeded_limit = _TOKEN_LIMIT
+                break
             self._budget.tokens -= 1
             attributes.setdefault(match[1].lower(), match[2] or match[3] or match[4] or "")
         return attributes

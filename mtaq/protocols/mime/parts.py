@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 import re
+import weakref
 from collections.abc import Iterator
+from typing import Any
 
 from mtaq.protocols.mime.entity import (
     MAX_DEPTH,
     MAX_PARTS,
     Entity,
-    find_delimiters,
+    find_child_delimiters,
     iter_part_spans,
     parse_entity,
     parse_parameters,
@@ -31,15 +34,35 @@ class MimePart:
         line_end: The line break after the part, which belongs to the next delimiter (RFC 2046 §5.1.1).
         trailer: The closing delimiter and epilogue, if they follow this part.
         is_parsed: False for a part beyond the limits on count and depth, which is only carried along.
+        exceeded_limit: Describes the limit that kept this part from being read completely; empty if there is none.
+        has_unread_delimiters: Whether the rest of this multipart is in its last child, so nothing can follow that.
     """
 
     def __init__(self, header: bytes, body: bytes = b"", blank_line: bytes = CRLF) -> None:
         self.header, self.blank_line, self.body = header, blank_line, body
         self.delimiter = self.line_end = self.trailer = b""
         self.children: list[MimePart] = []
-        self.parent: MimePart | None = None
         self.is_parsed = True
+        self.exceeded_limit = ""
+        self.has_unread_delimiters = False
+        self._parent: weakref.ref[MimePart] | None = None
         self._entity: tuple[bytes, Entity, str] | None = None
+
+    @property
+    def parent(self) -> MimePart | None:
+        """The enclosing multipart. The reference is weak, so that freeing a message needs no garbage collection."""
+        return None if self._parent is None else self._parent()
+
+    @parent.setter
+    def parent(self, part: MimePart | None) -> None:
+        self._parent = None if part is None else weakref.ref(part)
+
+    def __getstate__(self) -> dict[str, Any]:  # or a deep copy would refer to the original's parent
+        return vars(self) | {"_parent": self.parent}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self.parent = state["_parent"]
 
     def _parse_header(self) -> tuple[bytes, Entity, str]:
         if self._entity is None or self._entity[0] is not self.header:
@@ -159,40 +182,40 @@ def get_field_name(field: bytes) -> bytes:
 
 def parse_parts(content: bytes) -> MimePart:
     """Parse a message. The parts are those that ``PartReader.iter_leaves`` finds."""
-    part_count = 0
+    return _parse_part(content, 0, len(content), 0, itertools.count(1))
 
-    def parse(start: int, end: int, depth: int) -> MimePart:
-        nonlocal part_count
-        part_count += 1
-        if part_count > MAX_PARTS:
-            part = MimePart(b"", content[start:end], b"")
-            part.is_parsed = False
-            return part
-        entity = parse_entity(content, start, end)
-        part = MimePart(content[start : entity.header_end], b"", content[entity.header_end : entity.body_start])
-        spans = _find_children(content, entity, part.boundary) if part.media_type.startswith("multipart/") else []
-        if not spans or depth == MAX_DEPTH:
-            part.body, part.is_parsed = content[entity.body_start : end], not spans
-            return part
-        part.body = content[entity.body_start : spans[0][0]]
-        next_starts = [span[0] for span in spans[1:]] + [end]
-        for (line_start, child_start, child_end), next_start in zip(spans, next_starts, strict=True):
-            child = parse(child_start, child_end, depth + 1)
-            line_end = _LINE_END.match(content, child_end, next_start)
-            assert line_end is not None
-            child.parent, child.delimiter = part, content[line_start:child_start]
-            child.line_end, child.trailer = line_end[0], content[line_end.end() : next_start]
-            part.children.append(child)
+
+def _parse_part(content: bytes, start: int, end: int, depth: int, part_numbers: Iterator[int]) -> MimePart:
+    if next(part_numbers) > MAX_PARTS:
+        part = MimePart(b"", content[start:end], b"")
+        part.is_parsed, part.exceeded_limit = False, f"more than {MAX_PARTS:,} MIME parts"
         return part
+    entity = parse_entity(content, start, end)
+    part = MimePart(content[start : entity.header_end], b"", content[entity.header_end : entity.body_start])
+    part.exceeded_limit = entity.find_exceeded_limit()
+    spans: list[tuple[int, int, int]] = []
+    if part.media_type.startswith("multipart/"):
+        spans, part.has_unread_delimiters = _find_children(content, entity)
+    if spans and depth == MAX_DEPTH:
+        spans, part.is_parsed, part.exceeded_limit = [], False, f"MIME parts nested more than {MAX_DEPTH} deep"
+    starts = [span[0] for span in spans] + [end]
+    part.body = content[entity.body_start : starts[0]]
+    for (line_start, child_start, child_end), next_start in zip(spans, starts[1:], strict=True):
+        child = _parse_part(content, child_start, child_end, depth + 1, part_numbers)
+        line_end = _LINE_END.match(content, child_end, next_start)
+        assert line_end is not None
+        child.parent, child.delimiter = part, content[line_start:child_start]
+        child.line_end, child.trailer = line_end[0], content[line_end.end() : next_start]
+        part.children.append(child)
+    if part.has_unread_delimiters:
+        last_part = part.children[-1] if part.children else part
+        last_part.exceeded_limit = f"more than {MAX_PARTS:,} lines that start with one MIME boundary"
+    return part
 
-    return parse(0, len(content), 0)
 
-
-def _find_children(content: bytes, entity: Entity, boundary: bytes) -> list[tuple[int, int, int]]:
-    """Return the offsets of each child's delimiter line, start and end."""
-    if not boundary:
-        return []
-    delimiters = find_delimiters(content, boundary, entity.body_start, entity.end)
+def _find_children(content: bytes, entity: Entity) -> tuple[list[tuple[int, int, int]], bool]:
+    """Return the offsets of each child's delimiter line, start and end, and whether there may be more children."""
+    delimiters = find_child_delimiters(content, entity)
     line_starts = [start for start, _, is_closing in delimiters.lines if not is_closing]
     spans = iter_part_spans(content, delimiters, entity.end)
-    return [(line_start, *span) for line_start, span in zip(line_starts, spans, strict=True)]
+    return [(line_start, *span) for line_start, span in zip(line_starts, spans, strict=True)], delimiters.is_truncated

@@ -46,14 +46,27 @@ class TnefAttachment(NamedTuple):
     data: bytes
 
 
+class _LimitExceeded(Exception):
+    """The container may be valid, but is too costly to read. The text describes the limit."""
+
+    def __init__(self, limit: int, unit: str) -> None:
+        super().__init__(f"a winmail.dat with more than {limit:,} {unit}")
+
+
 def is_tnef(media_type: str, data: bytes) -> bool:
     """Return whether a part is a TNEF container, based on its type and signature."""
     return data.startswith(_TNEF_SIGNATURE) and media_type.startswith("application/")
 
 
-def unpack(data: bytes, depth: int = 0) -> tuple[list[TnefAttachment], bool]:
-    """Return the attachments, including those of embedded messages, and whether the list is complete."""
-    if len(data) > MAX_BYTES or depth == MAX_DEPTH:
+def unpack(data: bytes, depth: int = 0, *, limits: list[str] | None = None) -> tuple[list[TnefAttachment], bool]:
+    """Return the attachments, including those of embedded messages, and whether the list is complete.
+
+    Args:
+        limits: Receives a description of each limit that was exceeded.
+    """
+    limits = [] if limits is None else limits
+    if depth == MAX_DEPTH:
+        limits.append(f"a winmail.dat with more than {MAX_DEPTH} levels of messages")
         return [], False
     codepage, raw_attachments, is_complete = "cp1252", list[dict[str, Any]](), True
     try:
@@ -64,23 +77,32 @@ def unpack(data: bytes, depth: int = 0) -> tuple[list[TnefAttachment], bool]:
                 raw_attachments.append({})
             elif tnef_object.level == TNEF.LVL_ATTACHMENT and raw_attachments:
                 raw_attachments[-1] |= _read_attachment_properties(tnef_object, codepage)
+    except _LimitExceeded as error:
+        limits.append(str(error))
+        is_complete = False
     except Exception:  # tnefparse raises arbitrary errors on malformed input
         is_complete = False
     attachments: list[TnefAttachment] = []
-    is_complete = is_complete and len(raw_attachments) <= MAX_ATTACHMENTS
     for attachment in raw_attachments[:MAX_ATTACHMENTS]:
-        inner_files, is_inner_complete = _expand_attachment(attachment, depth)
+        inner_files, is_inner_complete = _expand_attachment(attachment, depth, limits)
         attachments += inner_files
         is_complete = is_complete and is_inner_complete
-    return attachments[:MAX_ATTACHMENTS], is_complete and len(attachments) <= MAX_ATTACHMENTS
+    if max(len(raw_attachments), len(attachments)) > MAX_ATTACHMENTS:
+        limits.append(f"a winmail.dat with more than {MAX_ATTACHMENTS:,} files")
+        is_complete = False
+    return attachments[:MAX_ATTACHMENTS], is_complete
 
 
-def read_body(data: bytes) -> tuple[str, str] | None:
-    """Return the text and the HTML of the message, each empty if absent, or ``None`` if they cannot be read."""
+def read_body(
+    data: bytes, *, limits: list[str] | None = None, max_rtf_bytes: int = MAX_RTF_BYTES
+) -> tuple[str, str] | None:
+    """Return the text and the HTML of the message, each empty if absent, or ``None`` if they cannot be read.
+
+    Args:
+        limits: Receives a description of the limit that was exceeded, if any.
+    """
     import compressed_rtf
 
-    if len(data) > MAX_BYTES:
-        return None
     codepage, values, is_complete = "cp1252", dict[int, Any](), True
     try:
         for tnef_object in _iter_objects(data):
@@ -99,11 +121,15 @@ def read_body(data: bytes) -> tuple[str, str] | None:
             charset = f"cp{values.get(mapi.MAPI_INTERNET_CODEPAGE)}"
             html = decode(html, charset, fallback=find_html_charset(html) or codepage)
         if not html and (rtf := values.get(mapi.MAPI_RTF_COMPRESSED)):
-            if len(rtf) > MAX_RTF_BYTES:
-                return None
+            if len(rtf) > max_rtf_bytes:
+                raise _LimitExceeded(max_rtf_bytes, "bytes of compressed RTF")
             rtf_text, html = extract_rtf(compressed_rtf.decompress(rtf + bytes(16)))  # tnefparse strips trailing NULs
             text = rtf_text or text
         return (text.rstrip("\0"), html.rstrip("\0")) if text or html or is_complete else None
+    except _LimitExceeded as error:
+        if limits is not None:
+            limits.append(str(error))
+        return None
     except Exception:  # both libraries raise arbitrary errors on malformed input
         return None
 
@@ -114,8 +140,13 @@ def _read_codepage(tnef_object: TNEFObject) -> Any:
 
 def _decode_properties(tnef_object: TNEFObject, codepage: str) -> Any:
     if int.from_bytes(tnef_object.data[:4], "little") > _MAX_PROPERTIES:
-        raise ValueError("too many MAPI properties")
-    return decode_mapi(_GuardedBytes(tnef_object.data), codepage)
+        raise _LimitExceeded(_MAX_PROPERTIES, "properties in one object")
+    data = _GuardedBytes(tnef_object.data)
+    try:
+        return decode_mapi(data, codepage)
+    finally:
+        if data.reads > _MAX_READS:  # the library may have swallowed the error
+            raise _LimitExceeded(_MAX_READS, "fields in one object")
 
 
 class _GuardedBytes(bytes):
@@ -131,6 +162,8 @@ class _GuardedBytes(bytes):
 
 
 def _iter_objects(data: bytes) -> Iterator[TNEFObject]:
+    if len(data) > MAX_BYTES:
+        raise _LimitExceeded(MAX_BYTES, "bytes")
     offset = len(_TNEF_SIGNATURE) + 2
     for _ in range(_MAX_OBJECTS):
         if offset + _MIN_OBJECT_BYTES > len(data):
@@ -139,7 +172,8 @@ def _iter_objects(data: bytes) -> Iterator[TNEFObject]:
         size = int.from_bytes(data[offset + 5 : offset + _OBJECT_HEADER_BYTES], "little") + _OBJECT_HEADER_BYTES + 2
         yield TNEFObject(data[offset : offset + size])
         offset += size
-    raise ValueError("too many TNEF objects")
+    if offset + _MIN_OBJECT_BYTES <= len(data):
+        raise _LimitExceeded(_MAX_OBJECTS, "objects")
 
 
 def _read_attachment_properties(tnef_object: TNEFObject, codepage: str) -> dict[str, Any]:
@@ -173,12 +207,12 @@ _PROPERTY_NAMES = {
 }
 
 
-def _expand_attachment(properties: dict[str, Any], depth: int) -> tuple[list[TnefAttachment], bool]:
+def _expand_attachment(properties: dict[str, Any], depth: int, limits: list[str]) -> tuple[list[TnefAttachment], bool]:
     """Return an attachment, plus its contents if it is an embedded message."""
     data = properties.get("octets", b"")
     name = _clean_name(properties.get("long name")) or _clean_name(properties.get("title"))
     if data.startswith(IMESSAGE_SIG):
-        inner_files, is_complete = unpack(data[len(IMESSAGE_SIG) :], depth + 1)
+        inner_files, is_complete = unpack(data[len(IMESSAGE_SIG) :], depth + 1, limits=limits)
         return [TnefAttachment(name, "application/ms-tnef", data[len(IMESSAGE_SIG) :]), *inner_files], is_complete
     media_type = _clean_name(properties.get("type")).lower()
     return [TnefAttachment(name, media_type if _is_media_type(media_type) else "application/octet-stream", data)], True
@@ -186,4 +220,4 @@ def _expand_attachment(properties: dict[str, Any], depth: int) -> tuple[list[Tne
 
 def _clean_name(text: Any) -> str:
     """Strip trailing NULs from a name; return an empty string for non-text values."""
-    return text.rstrip("\0").encode("utf-8", "replace").decode("utf-8")[:255] if isinstance(text, str) else ""
+    return text.rstrip("\0").encode("utf-8", "replace").decode("utf-8") if isinstance(text, str) else ""

@@ -16,9 +16,7 @@ from mtaq.protocols.mime.charsets import decode, find_codec
 #: RFC 2047 §2 allows 75 characters per word. The delimiters take 12, and base64 adds a third.
 _BYTES_PER_WORD = 45
 
-_ENCODED_WORD_PATTERN = re.compile(
-    r"=\?([!-)+->@-~]{1,40})(?:\*[!->@-~]{0,40})?\?([BbQq])\?([^\x00-\x1f?\x7f]{0,2000})\?="
-)
+_ENCODED_WORD_PATTERN = re.compile(r"=\?([!-)+->@-~]{1,40})(?:\*[!->@-~]{0,40})?\?([BbQq])\?([^\x00-\x1f?\x7f]*+)\?=")
 _Q_PIECE = re.compile(r"[ -~]+|[^ -~]+")
 _GAP_BETWEEN_WORDS = re.compile(r"(\?=)[ \t]+(?==\?)")
 _WORD_START = re.compile(r"=\?[^?]{0,100}\?[BbQq]\?")
