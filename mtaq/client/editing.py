@@ -7,6 +7,7 @@ scripts may keep their own data in the same places.
 from __future__ import annotations
 
 import re
+import sys
 import warnings
 from abc import abstractmethod
 from email.message import EmailMessage
@@ -23,10 +24,14 @@ from mtaq.protocols.smtp.grammar import parse_mailbox
 
 if TYPE_CHECKING:
     from mtaq.client.attachments import MessageAttachment
+    from mtaq.client.banners import BannerGuard
+    from mtaq.client.inline_images import InlineImages
     from mtaq.protocols.mime.body import Attachment
     from mtaq.protocols.mime.editor import BodyEditor
 
 APPEND_SKIPPED_NOTE = "append() skipped this message, because it is signed or encrypted"
+INVITATION_NOTE = "append() skipped this message, because it is only a calendar invitation"
+IMAGE_SKIPPED_NOTE = "attach() skipped an inline image, because the message has no HTML that shows it"
 SIGNATURE_NOTE = "The script changed a signed or encrypted message, so its signature may no longer be valid"
 TNEF_NOTE = "append() did not change the body in winmail.dat, which Outlook shows"
 HTML_UNCHANGED_NOTE = "The script replaced the plain text but not the HTML, which most mail clients show"
@@ -81,6 +86,8 @@ class EditableMessage(MessageContent):
 
     _checks_attributes = False  # set at the end of ``__init__``
     _is_text_assigned = _is_html_assigned = False
+    _banner_guard: BannerGuard | None = None
+    _inline_images: InlineImages | None = None
     _emails: tuple[tuple[EmailMessage, list[object]], ...] = ()  # each result of ``email``, and its original state
 
     @abstractmethod
@@ -156,6 +163,18 @@ class EditableMessage(MessageContent):
         self._record_limit(request, editor.find_exceeded_limit(view))
         return editor
 
+    def _get_banner_guard(self) -> BannerGuard:
+        from mtaq.client.banners import BannerGuard  # slow to import
+
+        self._banner_guard = self._banner_guard or BannerGuard()
+        return self._banner_guard
+
+    def _get_inline_images(self) -> InlineImages:
+        from mtaq.client.inline_images import InlineImages  # slow to import
+
+        self._inline_images = self._inline_images or InlineImages()
+        return self._inline_images
+
     @property
     def content(self) -> bytes:
         """The raw headers and body. Assign to replace the content.
@@ -200,7 +219,7 @@ class EditableMessage(MessageContent):
     def text(self, text: str) -> None:
         editor = self._open_body("text", "bodies")
         is_protected = editor.is_protected
-        if editor.set_text(_check_text("text", text)):
+        if self._get_banner_guard().set_text(editor, _check_text("text", text)):
             self._is_text_assigned = True
             self._note_signature(is_protected)
 
@@ -208,15 +227,20 @@ class EditableMessage(MessageContent):
     def html(self) -> str:
         """The HTML, which is not sanitized; empty if there is none.
 
-        Assigning it leaves the plain text unchanged, and an empty string removes the HTML.
+        Assigning it leaves the plain text unchanged, and an empty string removes the HTML. If you add a banner or
+        footer to the empty HTML of plain mail, the new HTML also shows the text.
         """
-        return self._open_body("html", "html").html
+        markup = self._open_body("html", "html").html
+        if not markup:
+            self._get_banner_guard().record_empty_read(sys._getframe(1))
+        return markup
 
     @html.setter
     def html(self, markup: str) -> None:
         editor = self._open_body("html", "bodies")
         is_protected, self._is_html_assigned = editor.is_protected, True
-        if editor.set_html(_check_text("html", markup)):
+        if self._get_banner_guard().set_html(editor, _check_text("html", markup)):
+            self._get_inline_images().update(editor)
             self._note_signature(is_protected)
 
     @property
@@ -232,19 +256,26 @@ class EditableMessage(MessageContent):
             html: The markup to add to the HTML; by default, the escaped *text*.
 
         Returns:
-            Whether it was added. A signed or encrypted message stays unchanged, and its trace says so.
+            Whether anything was added. A message that is signed, encrypted or only a calendar invitation stays
+            unchanged, and its trace says so.
         """
         if not isinstance(text, str) or not isinstance(html, str | None):
             raise TypeError("append() takes strings")
-        editor = self._get_editor()
+        editor, is_added = self._get_editor(), False
         if editor.is_protected:
             self.add_note(APPEND_SKIPPED_NOTE)
-            return False
-        self._record_limit("append()", editor.find_append_limit())
-        editor.append(text, html)
-        if editor.has_tnef_body:
-            self.add_note(TNEF_NOTE)
-        return True
+        elif editor.is_bare_invitation:
+            self.add_note(INVITATION_NOTE)
+        else:
+            self._record_limit("append()", editor.find_append_limit())
+            is_added = editor.append(text, html)
+            if is_added and self._banner_guard is not None:
+                self._banner_guard.record_footer()
+            if editor.has_tnef_body:
+                self.add_note(TNEF_NOTE)
+        if html:
+            self._get_inline_images().update(editor, html)
+        return is_added
 
     # The attachments.
 
@@ -282,7 +313,8 @@ class EditableMessage(MessageContent):
             filename: The name that the recipient sees.
             content: The content of the file. A string is encoded as UTF-8.
             content_type: The media type; by default, it is guessed from *filename*.
-            content_id: Makes it an inline file, which the HTML can refer to as ``cid:CONTENT_ID``.
+            content_id: Makes it an inline file, which the HTML can refer to as ``cid:CONTENT_ID``. An image that no
+                HTML refers to is left out if ``append`` skips the message, or the footer that would show it.
 
         Raises:
             ValueError: *content_type* or *content_id* is invalid.
@@ -298,7 +330,10 @@ class EditableMessage(MessageContent):
             content = content.encode("utf-8", "replace")
             if content_type.lower().startswith("text/") and "charset" not in content_type.lower():
                 content_type += "; charset=utf-8"
-        self._get_editor().attach(filename, content_type, bytes(content), content_id or "")
+        if content_id and content_type.lower().startswith("image/"):
+            self._get_inline_images().attach(self._get_editor(), filename, content_type, bytes(content), content_id)
+        else:
+            self._get_editor().attach(filename, content_type, bytes(content), content_id or "")
 
     def _note_signature(self, is_protected: bool) -> None:
         if is_protected:
@@ -341,6 +376,8 @@ class EditableMessage(MessageContent):
         """Report the changes that delivery would ignore. Called before the message is published to the outbox."""
         if self._is_text_assigned and not self._is_html_assigned and self._get_editor().html:
             self.add_note(HTML_UNCHANGED_NOTE)
+        if self._inline_images is not None and self._inline_images.withheld:
+            self.add_note(IMAGE_SKIPPED_NOTE)
         if self._true_extracted and (names := self._find_extracted_changes()):
             advice = "use message.subject, message.headers or another attribute"
             problem = f'changing message["extracted"]["{names[0]}"] has no effect on the mail; {advice}'

@@ -11,6 +11,13 @@ from mtaq.protocols.mime.describe import PartReader
 from mtaq.protocols.mime.markup import Budget, text_of_html
 from mtaq.protocols.mime.parts import MimePart, parse_parts
 
+#: The machine-readable parts of a ``multipart/report`` (RFC 6522).
+_REPORT_TYPES = (
+    "message/delivery-status", "message/global-delivery-status", "message/disposition-notification",
+    "message/global-disposition-notification", "message/feedback-report", "message/global-headers",
+    "text/rfc822-headers",
+)  # fmt: skip
+
 
 class _AttachmentFields(NamedTuple):
     filename: str
@@ -28,7 +35,8 @@ class Attachment(_AttachmentFields):
         content_type: The media type, such as ``application/pdf``.
         content: The decoded bytes.
         content_id: The ID that the HTML refers to with ``cid:``, without angle brackets; empty if there is none.
-        disposition: ``inline`` or ``attachment``. Without a Content-Disposition, a Content-ID means ``inline``.
+        disposition: ``inline`` or ``attachment``. Without a Content-Disposition, a part is ``inline`` if it has a
+            Content-ID or is a form of the message itself, such as an invitation or a bounce's status.
     """
 
     content_id: str = ""
@@ -113,7 +121,9 @@ class Body:
             return DecodedPart(kind, self._reader.decode_text(part.entity, data))
         file = Attachment(filename, part.media_type, data)
         file.content_id = part.entity.text(b"content-id").strip(" \t<>")
-        file.disposition = disposition or ("inline" if file.content_id else "attachment")
+        file.disposition = disposition or (
+            "inline" if file.content_id or _is_message_form(part, filename) else "attachment"
+        )
         return (
             self._decode_tnef(part, file) if tnef.is_tnef(part.media_type, data) else DecodedPart("file", "", (file,))
         )
@@ -175,6 +185,16 @@ class Body:
         from mtaq.protocols.mime.quotes import remove_quotes
 
         return remove_quotes(self.text)
+
+
+def _is_message_form(part: MimePart, filename: str) -> bool:
+    """Return whether *part* is the message itself in another format, rather than a file that the sender added."""
+    parent_type = part.parent.media_type if part.parent is not None else ""
+    if part.media_type == "text/calendar":
+        return parent_type in ("", "multipart/alternative") or (not filename and "method" in part.parameters)
+    if parent_type == "multipart/report":
+        return part.media_type in _REPORT_TYPES
+    return parent_type == "multipart/alternative" and not filename
 
 
 def _choose_text(texts: list[str], markups: list[str], budget: Budget) -> str:

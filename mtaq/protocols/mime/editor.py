@@ -13,9 +13,12 @@ from mtaq.protocols.mime.body import Attachment, Body, DecodedPart
 from mtaq.protocols.mime.markup import Budget, text_of_html
 from mtaq.protocols.mime.part_writer import append_text, make_file_part, make_text_part, to_crlf, to_html, write_text
 from mtaq.protocols.mime.parts import MimePart, get_field_name, split_fields
+from mtaq.protocols.mime.text_changes import split_like
 
 _SIGNED_OR_ENCRYPTED_TYPES = ("multipart/signed", "multipart/encrypted")
 _OPAQUE_TYPES = ("application/pkcs7-mime", "application/x-pkcs7-mime", "application/pgp", "application/pgp-encrypted")
+#: Longer HTML is assumed to show something.
+_MAX_BLANK_HTML_CHARS = 4096
 _find_pgp_armor = re.compile(r"^-----BEGIN PGP (?:SIGNED )?MESSAGE-----", re.MULTILINE).search
 
 
@@ -30,6 +33,8 @@ class BodyEditor(Body):
         super().__init__(content)
         self.is_changed = False
         self._notes: set[MimePart] = set()  # the parts that stand in for removed attachments
+        self._inline_parts: dict[str, MimePart] = {}  # the added files, by Content-ID
+        self._wrapped_headers: dict[MimePart, tuple[bytes, bytes]] = {}  # before and after ``attach`` made a new root
 
     def to_bytes(self) -> bytes:
         """Return the message."""
@@ -50,34 +55,58 @@ class BodyEditor(Body):
         """Whether a ``winmail.dat`` has a body of its own, which Outlook shows instead of the others."""
         return any(self._tnef_body[1:])
 
+    @property
+    def is_bare_invitation(self) -> bool:
+        """Whether the only body is a calendar, which clients no longer recognize inside a ``multipart/mixed``."""
+        return all(
+            part.media_type == ("multipart/alternative" if part.children else "text/calendar")
+            for part in self.root.walk()
+        )
+
     # Text and HTML.
+
+    @property
+    def first_text(self) -> str:
+        """The plain text of the first body, to which ``set_html`` adds its alternative."""
+        groups = (group for group in self._group_bodies() if group[0] not in self._notes)
+        text = "\n".join(self._get_texts(next(groups, []), "text"))
+        return text if text.strip() else self._tnef_body[1]
+
+    @property
+    def is_text_converted(self) -> bool:
+        """Whether any of ``text`` is converted from HTML."""
+        return any(map(self._has_only_html, self._group_bodies()))
+
+    def _has_only_html(self, group: list[MimePart]) -> bool:
+        return bool(self._get_texts(group, "html")) and not "".join(self._get_texts(group, "text")).strip()
 
     def set_text(self, text: str) -> bool:
         """Replace the plain text, or add it as an alternative to the HTML. Return whether that is a change."""
         if to_crlf(text) == to_crlf(self.text):
             return False
+        self.write_text(text)
+        return True
+
+    def write_text(self, text: str) -> None:
+        """Like ``set_text``, but adds the alternative even if the HTML converts to the same text."""
         self._unpack_tnef_body()
         budget = Budget()
         sources: dict[MimePart, str] = {}  # the parts that ``text`` is made of
         for group in self._group_bodies():
-            if "".join(self._get_texts(group, "text")).strip() or not self._get_texts(group, "html"):
+            if not self._has_only_html(group):
                 sources |= {part: self._decoded[part].text for part in group if self._decoded[part].kind == "text"}
             else:
                 markups = self._get_texts(group, "html")
                 blank_parts = (part for part in group if self._decoded[part].kind == "text")
                 sources[next(blank_parts, group[0])] = "\n".join(text_of_html(each, budget) for each in markups)
-        parts, text = _find_changed_parts(sources, text)
-        plain_parts = [part for part in parts if self._decoded[part].kind == "text"]
-        if not parts:
+        if not sources:
             self._add_body(make_text_part(text))
-        elif parts[0] in plain_parts:
-            self._write(plain_parts.pop(0), text)
-        else:
-            self._add_alternative(parts[0], make_text_part(text))
-        for part in plain_parts:
-            self._write(part, "")
+        for index, (part, piece) in enumerate(_find_changed_parts(sources, text).items()):
+            if self._decoded[part].kind == "text":
+                self._write(part, piece)
+            elif piece or index == 0:
+                self._add_alternative(part, make_text_part(piece))
         self._finish()
-        return True
 
     def set_html(self, markup: str) -> bool:
         """Replace the HTML, add it as an alternative, or remove it if *markup* is empty. Return whether it changed."""
@@ -88,9 +117,8 @@ class BodyEditor(Body):
         if not markup:
             self._remove_html()
         elif sources:
-            parts, markup = _find_changed_parts(sources, markup)
-            for part in parts:
-                self._write(part, markup if part is parts[0] else "")
+            for part, piece in _find_changed_parts(sources, markup).items():
+                self._write(part, piece)
         elif bodies := [part for group in self._group_bodies() for part in group if part not in self._notes]:
             self._add_alternative(bodies[0], make_text_part(markup, "html"))
         else:
@@ -115,10 +143,11 @@ class BodyEditor(Body):
                         if ancestor.media_type in ("multipart/alternative", "multipart/related"):
                             _convert_to_mixed(ancestor)
 
-    def append(self, text: str, markup: str | None = None) -> None:
-        """Add *text* to the last plain body part, and *markup* to the last HTML part; ``None`` escapes *text*."""
+    def append(self, text: str, markup: str | None = None) -> bool:
+        """Add *text* to the plain body, and *markup* to the HTML; ``None`` escapes *text*. Return whether it did."""
         additions = {"text": text, "html": to_html(text) if markup is None and text else markup}
-        last_parts = self._find_last_bodies()
+        kinds = tuple(kind for kind, addition in additions.items() if addition)
+        last_parts = self._find_last_bodies(kinds) or self._find_last_bodies()
         if self.has_tnef_body and not any(self._decoded[part].text.strip() for part in last_parts.values()):
             additions["text"] = text and f"{self.text.rstrip()}\n\n{text}"  # or it would hide the only body
         if not last_parts and any(additions.values()):
@@ -131,6 +160,7 @@ class BodyEditor(Body):
                 if not append_text(part, self._decoded.pop(part).text, addition):
                     self._wrap(part, "mixed").insert(1, make_text_part(addition, "plain" if kind == "text" else kind))
                 self._finish()
+        return any(additions[kind] for kind in last_parts)
 
     def find_append_limit(self) -> str:
         """Describe a parser limit that could keep the reader from seeing a footer; empty if there is none."""
@@ -144,25 +174,42 @@ class BodyEditor(Body):
                 return part.exceeded_limit
         return ""
 
-    def _find_last_bodies(self) -> dict[str, MimePart]:
-        """Return the last ``text`` and ``html`` parts that the reader sees as the message's own body."""
-        last_parts: dict[str, MimePart] = {}
-        for group in self._group_bodies():
-            has_only_html = self._get_texts(group, "html") and not "".join(self._get_texts(group, "text")).strip()
+    def _find_last_bodies(self, kinds: tuple[str, ...] = ("text", "html")) -> dict[str, MimePart]:
+        """Return the parts, by kind, in which the message's own body ends.
+
+        They are alternatives of each other, so that a reader sees one footer. A body with both kinds is preferred, and
+        then one with HTML, because a separate plain part is usually a list's footer. Blank pieces are the last resort.
+        """
+        groups, budget, has_html = self._group_bodies(), Budget(), False
+        best_parts: dict[str, MimePart] = {}
+        best_rank = (False, 0, False)
+        for group in groups:
+            has_only_html, has_content = self._has_only_html(group), False
+            last_parts: dict[str, MimePart] = {}
             for part in group:
                 kind, parent = self._decoded[part].kind, part.parent or part
-                is_related = parent.media_type == "multipart/related" and part is not parent.children[0]
-                is_resource = is_related and "html" in last_parts
+                is_resource = has_html and parent.media_type == "multipart/related" and part is not parent.children[0]
                 is_digest_entry = parent.media_type == "multipart/digest"
-                if not (is_resource or is_digest_entry or part in self._notes or (kind == "text" and has_only_html)):
-                    last_parts[kind] = part
-        return last_parts
+                if is_resource or is_digest_entry or part in self._notes or (kind == "text" and has_only_html):
+                    continue
+                has_html |= kind == "html"
+                if kind not in kinds:
+                    continue
+                if (len(groups) > 1 or kind in last_parts) and _is_blank(self._decoded[part], budget):
+                    last_parts.setdefault(kind, part)
+                else:
+                    last_parts[kind], has_content = part, True
+            rank = (has_content, len(last_parts), "html" in last_parts)
+            if rank > best_rank or (rank == best_rank and has_content):
+                best_parts, best_rank = last_parts, rank
+        return best_parts
 
     # Attachments.
 
     def attach(self, filename: str, content_type: str, content: bytes, content_id: str = "") -> None:
         """Add a file. One with a *content_id* goes beside the HTML, unless that would break a signature."""
         part = make_file_part(filename, content_type, content, content_id)
+        old_root, old_header = self.root, self.root.header
         html_part = self._find_last_bodies().get("html") if content_id and not self.is_protected else None
         if html_part is None or part.entity.encoding != "base64":
             self._add_to_root(part)
@@ -172,6 +219,25 @@ class BodyEditor(Body):
                 related = self._wrap(html_part, 'related; type="text/html"')
             related.insert(len(related.children), part)
         self._finish()
+        if content_id:
+            self._inline_parts[content_id] = part
+            if self.root is not old_root:
+                self._wrapped_headers[self.root] = old_header, self.root.header + old_root.header
+
+    def undo_attach(self, content_id: str) -> None:
+        """Remove the file that ``attach`` added with *content_id*, and any multipart that only it needed."""
+        part, root = self._inline_parts.pop(content_id, None), self.root
+        if part is None or part.parent is None:
+            return
+        self._remove(part)
+        self._finish()
+        if root in self._wrapped_headers and len(root.children) == 1:
+            (old_header, wrapped_headers), body = self._wrapped_headers.pop(root), root.children[0]
+            is_unchanged = root.header + body.header == wrapped_headers
+            body.parent = None
+            self._replace(root, body)
+            if is_unchanged:
+                body.header = old_header
 
     def remove(self, file: Attachment, note: str | None = None) -> None:
         """Remove one of ``attachments``, if it is still there, and put a text part with *note* in its place."""
@@ -304,21 +370,20 @@ class BodyEditor(Body):
             self.root.set_field(b"MIME-Version", b"1.0")
 
 
-def _find_changed_parts(texts: dict[MimePart, str], new_text: str) -> tuple[list[MimePart], str]:
-    """Compare the parts whose *texts* are joined by line feeds with *new_text*, ignoring unchanged ones at each end.
-
-    Returns:
-        The other parts, and the piece of *new_text* that replaces them.
-    """
+def _find_changed_parts(texts: dict[MimePart, str], new_text: str) -> dict[MimePart, str]:
+    """Return the parts to write, each with its piece of *new_text*, which replaces *texts* joined by line feeds."""
     parts = [part for part, text in texts.items() if text] or list(texts)[:1]
-    first, last, start, end = 0, len(parts) - 1, 0, len(new_text)
-    while first < last and new_text.startswith(texts[parts[first]] + "\n", start, end - 1):
-        start += len(texts[parts[first]]) + 1
-        first += 1
-    while first < last and new_text.endswith("\n" + texts[parts[last]], start + 1, end):
-        end -= len(texts[parts[last]]) + 1
-        last -= 1
-    return parts[first : last + 1], new_text[start:end]
+    if len(parts) < 2:
+        return dict.fromkeys(parts, new_text)
+    pieces = split_like([texts[part] for part in parts], new_text)
+    return {part: piece for part, piece in zip(parts, pieces, strict=True) if piece != texts[part]}
+
+
+def _is_blank(body: DecodedPart, budget: Budget) -> bool:
+    if body.kind == "text":
+        return not body.text.strip()
+    may_be_blank = len(body.text) <= _MAX_BLANK_HTML_CHARS and "<img" not in body.text.lower()
+    return may_be_blank and not text_of_html(body.text, budget).strip()
 
 
 def _describes_body(field: bytes) -> bool:

@@ -71,12 +71,12 @@ def append_text(part: MimePart, old_text: str, addition: str) -> bool:
     addition = to_crlf(addition)
     if not is_html:
         addition = _format_last_paragraph(old_text, addition, part.parameters.get("format", "").lower() == "flowed")
-    position = _find_html_end(old_text) if is_html else len(old_text)
+    position = find_html_end(old_text) if is_html else len(old_text)
     text = old_text[:position] + addition + old_text[position:]
     old_data = part.decode()
     data = _encode(addition, charset, "xmlcharrefreplace" if is_html else "strict")
     if data is not None:
-        data_position = _find_html_end(old_data.decode("latin-1")) if is_html else len(old_data)
+        data_position = find_html_end(old_data.decode("latin-1")) if is_html else len(old_data)
         new_data = old_data[:data_position] + data + old_data[data_position:]
         # The check fails for UTF-16, and for text that ends within a character or a shift sequence.
         expected_text = decode(old_data[:data_position], charset) + decode(data, charset)
@@ -101,7 +101,7 @@ def _format_last_paragraph(old_text: str, text: str, is_flowed: bool) -> str:
     return separator + "\r\n".join(lines) + "\r\n"
 
 
-def _find_html_end(markup: str) -> int:
+def find_html_end(markup: str) -> int:
     """Return the position of the last ``</body>``, or else of the last ``</html>``, or else the length."""
     for end_tag in _END_TAGS:
         if positions := [match.start() for match in re.finditer(end_tag, markup, re.IGNORECASE)]:
