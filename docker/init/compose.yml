@@ -2,7 +2,7 @@
 # Apply changes with: docker compose up --build --detach
 
 # The docker-compose.yml of mtaq 0.3.0 ignores CONFIG_DIRECTORY, so these mounts keep your settings after a rollback.
-x-config: &config "${CONFIG_DIRECTORY:-./local/config}:/etc/mtaq:ro,z"
+x-config: &config "${CONFIG_DIRECTORY:?run docker compose in the directory of docker-compose.yml}:/etc/mtaq:ro,z"
 
 services:
   setup:
@@ -19,7 +19,8 @@ services:
 
   consumer:
     # This calls handle(message) in the script. Without it, the script runs as a program with its own loop.
-    entrypoint: [mtaq, script, /etc/mtaq/consumer.py]
+    # A call that takes longer than --timeout seconds is retried.
+    entrypoint: [mtaq, script, /etc/mtaq/consumer.py, --timeout, "120"]
     volumes: [*config]
 
   deliver:

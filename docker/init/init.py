@@ -24,6 +24,8 @@ from pathlib import Path
 DOCKER, LOCAL, ENV_FILE = Path("docker"), Path("local"), Path(".env")
 TEMPLATES = DOCKER / "init"
 BASE_FILE, LOCAL_FILE = "docker-compose.yml", "local/compose.yml"
+#: Compose prefers this name to ``BASE_FILE`` when it searches the parent directories, where it ignores COMPOSE_FILE.
+GUARD_FILE = Path("compose.yaml")
 OVERRIDE_FILES = [f"{name}.override.{suffix}" for name in ("compose", "docker-compose") for suffix in ("yml", "yaml")]
 
 PUBLIC_PASSWORD = b"only-for-trying-out"
@@ -47,7 +49,7 @@ RELEASED_SCRIPT_SHA256 = "09bc67ec1db3a50992628715fa2bf32881c1c08ab153941c422953
 
 def main() -> None:
     """Create whatever is missing, in the current directory."""
-    parser = argparse.ArgumentParser(prog="docker compose run --rm init", description="Create local/ and .env.")
+    parser = argparse.ArgumentParser(prog="docker compose run --rm init", description="Create local/ and use it.")
     parser.add_argument("--trial", action="store_true", help="send all mail to a test server")
     parser.add_argument("--cluster", action="store_true", help="run a cluster instead of a single relay")
     parser.add_argument("--volumes", type=Path, default=Path("/mnt"), help=argparse.SUPPRESS)
@@ -61,9 +63,9 @@ def main() -> None:
 
 
 def initialise(overlays: list[str], started_servers: set[str]) -> None:
-    """Create the files, and say what is left to do. ``.env`` comes last, so that a failure changes no relay."""
+    """Create the files, and say what is left to do. A failure before ``.env`` is written changes no relay."""
     separator, compose_files = read_compose_files()
-    is_first_run = LOCAL_FILE not in compose_files
+    is_first_run = not any(f"/{name}".endswith(f"/{LOCAL_FILE}") for name in compose_files)
     new_overlays = [name for name in overlays if name not in compose_files]
     if new_overlays and (started_servers or not is_first_run):
         sys.exit(f"init: this relay is already set up; to change it, add {new_overlays[0]} to COMPOSE_FILE in .env")
@@ -99,6 +101,7 @@ def initialise(overlays: list[str], started_servers: set[str]) -> None:
         if secrets_directory == own_secrets:
             variables["SECRETS_DIRECTORY"] = "./local/secrets"
         update_env_file(variables)
+    create(GUARD_FILE, lambda path: shutil.copyfile(TEMPLATES / "guard.yml", path))
     print_next_steps(compose_files, secrets_directory)
 
 

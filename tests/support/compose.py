@@ -8,7 +8,7 @@ from typing import Any
 
 import yaml  # type: ignore[import-untyped]
 
-_VARIABLE = re.compile(r"\$\{(\w+):([-+])([^}]*)\}")
+_VARIABLE = re.compile(r"\$\{(\w+):([-+?])([^}]*)\}")
 
 
 def load(*paths: Path, **variables: str) -> dict[str, Any]:
@@ -16,6 +16,8 @@ def load(*paths: Path, **variables: str) -> dict[str, Any]:
 
     def interpolate(match: re.Match[str]) -> str:
         value = variables.get(match[1], "")
+        if match[2] == "?":
+            return variables[match[1]]
         return (value or match[3]) if match[2] == "-" else (value and match[3])
 
     project: dict[str, Any] = {}

@@ -82,10 +82,10 @@ def test_new_setup_uses_only_the_operators_files(checkout, options):
         assert [row for row in services[name]["volumes"] if "/etc" in row] == ["./local/config:/etc/mtaq:ro,z"]
         assert (
             "./local/config:/etc/mtaq:ro,z"
-            in compose.load(checkout.root / "local/compose.yml")["services"][name]["volumes"]
+            in compose.load(checkout.root / "local/compose.yml", **checkout.variables())["services"][name]["volumes"]
         )
     assert sorted(os.listdir(checkout.root / "local/config")) == ["consumer.py", "mtaq.conf"]
-    assert services["consumer"]["entrypoint"] == ["mtaq", "script", "/etc/mtaq/consumer.py"]
+    assert services["consumer"]["entrypoint"] == ["mtaq", "script", "/etc/mtaq/consumer.py", "--timeout", "120"]
     assert "def handle(" in checkout.read("local/config/consumer.py")
 
 
@@ -113,6 +113,43 @@ def test_second_run_changes_nothing(checkout):
     checkout.init("--trial")
     checkout.init()
     assert checkout.snapshot() == before
+
+
+@pytest.mark.parametrize("is_absolute", [False, True])
+def test_upgrade_from_0_4_adds_the_guard_and_no_timeout(checkout, is_absolute):
+    checkout.init("--trial")
+    guard = checkout.root / "compose.yaml"
+    guard.unlink()
+    (checkout.root / "local/compose.yml").write_text(
+        checkout.read("local/compose.yml").replace(', --timeout, "120"', "")
+    )
+    if is_absolute:
+        (checkout.root / ".env").write_text(checkout.read(".env").replace(":local/", f":{checkout.root}/local/"))
+    before = checkout.snapshot()
+    checkout.init()
+    guard.unlink()
+    assert checkout.snapshot() == before
+    assert checkout.project()["services"]["consumer"]["entrypoint"] == ["mtaq", "script", "/etc/mtaq/consumer.py"]
+
+
+@pytest.mark.long
+def test_compose_never_runs_without_trial_mode_and_the_operators_additions(checkout):
+    if not (program := shutil.which("docker-compose")):
+        pytest.skip("needs docker-compose, which conda-forge has")
+    checkout.append("docker-compose.override.yml", "services: {mine: {image: mine}}")
+    checkout.init("--trial")
+    for name in (".", "docker", "docker/init", "local", "local/config"):
+        result = subprocess.run(
+            [program, "config", "--services"],
+            cwd=checkout.root / name,
+            capture_output=True,
+            text=True,
+            timeout=MAX_WAIT_S,
+        )
+        if name == "." or result.returncode == 0:
+            assert {"sink", "mine"} <= set(result.stdout.split()), result.stderr
+        else:
+            assert "the directory of docker-compose.yml" in result.stderr
 
 
 @pytest.mark.parametrize("prepare", [Checkout.init, Checkout.start_rabbitmq])
