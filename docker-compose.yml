@@ -37,6 +37,8 @@ x-mtaq: &mtaq
     # These override mtaq.conf only if they are set.
     - MTAQ_SMTP_HOSTNAME${SMTP_HOSTNAME:+=}${SMTP_HOSTNAME:-}
     - MTAQ_SMTP_RANGE${SMTP_RANGE:+=}${SMTP_RANGE:-}
+    # Lets setup and mtaq doctor warn of an open relay.
+    - COMPOSE_SMTP_PUBLISH=${SMTP_PUBLISH:-}
   volumes:
     # A directory, because a mounted file goes stale when an editor replaces it.
     - ${CONFIG_DIRECTORY:-./docker}:/etc/mtaq:ro,z
@@ -71,7 +73,7 @@ services:
       start_period: 120s
 
   # Checks that the containers can read their files, creates the console password, and imports the receive volume of an
-  # older release. Then it exits.
+  # older release. It warns if SMTP_PUBLISH makes an open relay. Then it exits.
   setup:
     <<: *mtaq
     build: .
@@ -91,6 +93,7 @@ services:
   receive:
     <<: *mtaq
     command: ["receive"]
+    # Give SMTP_PUBLISH an IPv4 address, as in 0.0.0.0:25. A port alone lets any IPv6 client relay as Docker's gateway.
     ports: ["${SMTP_PUBLISH:-127.0.0.1:2525}:2525"]
 
   deliver:
@@ -114,7 +117,7 @@ services:
     healthcheck:
       test: ["CMD", "python", "-Sc", "import socket; socket.socket(socket.AF_UNIX).connect('/run/mtaq/console.sock')"]
 
-  # Creates local/ and .env. The profile keeps "up" from starting it.
+  # Creates local/, .env and compose.yaml. The profile keeps "up" from starting it.
   init:
     profiles: [init]
     image: python:3.12-slim

@@ -45,10 +45,11 @@ services:
       CONSOLE_TOKEN_FILE: /run/secrets/console-token
     volumes: ["./local/node:/app/scripts:ro,z"]
 
-  # Mail submission with SMTP AUTH, on ports 587 (STARTTLS) and 465 (implicit TLS) of all of the host's addresses.
+  # Mail submission with SMTP AUTH, on ports 587 (STARTTLS) and 465 (implicit TLS) of the host's IPv4 addresses.
   # Their settings go in mtaq.conf; see docs/guide/docker.md.
+  # Without 0.0.0.0, IPv6 clients could connect too, and would all appear as Docker's gateway.
   receive:
-    ports: ["587:2587", "465:2465"]
+    ports: ["0.0.0.0:587:2587", "0.0.0.0:465:2465"]
 
   # AMQP, for scripts that run on this host.
   rabbitmq:

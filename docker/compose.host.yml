@@ -12,8 +12,13 @@ x-environment: &environment
   MTAQ_SMTP_MAPPABLE_IPS: null
   MTAQ_METRICS_PORT: 127.0.0.1:9125
   MTAQ_WWW_IP: 127.0.0.1
+  COMPOSE_SMTP_PUBLISH: ""
 
 services:
+  setup:
+    environment:
+      COMPOSE_SMTP_PUBLISH: ""
+
   rabbitmq:
     ports: ["127.0.0.1:5672:5672"]
 

@@ -53,6 +53,7 @@ spec:
     matchLabels:
       app.kubernetes.io/component: receive
 ---
+# A LoadBalancer or NodePort hides the client's IP, which makes an open relay. See docs/guide/kubernetes.md first.
 apiVersion: v1
 kind: Service
 metadata:

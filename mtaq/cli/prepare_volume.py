@@ -10,6 +10,10 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from mtaq.admin.diagnostics.docker import RELAY_KEYS, check_published_port
+from mtaq.config import ConfigErrors
+from mtaq.config.loading import load_keys
+from mtaq.config.reader import PATH_VARIABLE
 from mtaq.model.errors import MtaqError
 from mtaq.receive.auth.crypt import hash_password
 from mtaq.storage import catalogue
@@ -37,6 +41,16 @@ def _is_readable_by_servers(path: Path) -> bool:
     if status.st_uid == SERVER_ID:
         return bool(status.st_mode & stat.S_IRUSR)
     return bool(status.st_mode & (stat.S_IRGRP if status.st_gid == SERVER_ID else stat.S_IROTH))
+
+
+def warn_about_open_relay() -> None:
+    """Print a warning if the published SMTP port lets anyone relay. A firewall may prevent that, so it is no error."""
+    try:
+        settings = load_keys(RELAY_KEYS, path=os.environ.get(PATH_VARIABLE), environ=os.environ, overrides=())
+    except ConfigErrors:  # the other services report these
+        return
+    if finding := check_published_port(settings, os.environ):
+        print(f"mtaq: warning: {finding.text}; {finding.fix}", file=sys.stderr)
 
 
 def create_console_user(data_directory: Path, *, replace_password: bool = False) -> None:
@@ -77,7 +91,7 @@ def _write_file(path: Path, text: str) -> None:
 
 
 def main() -> None:
-    """Check the mounted files, create the console user and import the old volume."""
+    """Check the mounted files and the published port, create the console user and import the old volume."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("data_directory", type=Path)
     parser.add_argument("old_volume", type=Path)
@@ -91,6 +105,7 @@ def main() -> None:
             "host, run chmod a+r on these files and chmod a+x on the directory of mtaq.conf; to keep secrets "
             "private, use mode 700 for local, or for the directory of the secrets"
         )
+    warn_about_open_relay()
     os.umask(0o077)
     try:
         import_old_volume(args.data_directory, args.old_volume)

@@ -9,12 +9,14 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
 from mtaq.admin.diagnostics.broker import check_broker
 from mtaq.admin.diagnostics.certificates import check_certificates, read_certificates
 from mtaq.admin.diagnostics.cluster import check_peers
+from mtaq.admin.diagnostics.docker import check_published_port
 from mtaq.admin.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.admin.diagnostics.health.assessment import assess, describe_disk
 from mtaq.admin.diagnostics.health.observation import Observation, observe
@@ -115,6 +117,8 @@ def _add_health_findings(findings: dict[str, list[Finding]], observation: Observ
 
 
 async def _check_setup(settings: Settings) -> AsyncIterator[Finding]:
+    if open_relay := check_published_port(settings, os.environ):
+        yield open_relay
     async for finding in check_trial_settings(settings):
         yield finding
     for warning in settings.warnings:

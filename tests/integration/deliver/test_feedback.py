@@ -436,7 +436,7 @@ def test_guide_docker_recipe_handles_unsubscribe_complaint_and_bounce_of_stored_
     override.write_text(blocks(RECIPE, "yaml")[0])
     services = compose.load(ROOT / "docker-compose.yml", override)["services"]
     service, container_port = services["unsubscribe-proxy"]["command"].split()[-1].split(":")
-    assert f"25:{PUBLIC_PORT}" in services["receive"]["ports"]
+    assert f"0.0.0.0:25:{PUBLIC_PORT}" in services["receive"]["ports"]
     project, port = RecipeProject(tmp_path, dns_port), free_port()
     options = blocks(RECIPE)[0].replace(PUBLIC_PORT, str(project.public_port))
     assert (services[service]["command"], f"0.0.0.0:{container_port}" in options) == (["receive"], True)

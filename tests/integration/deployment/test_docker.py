@@ -190,6 +190,40 @@ def test_setup_container_rejects_secret_that_servers_cannot_read(tmp_path, mode,
     assert (result.returncode == 0, str(secret) in result.stderr) == (is_readable, not is_readable)
 
 
+def test_guides_and_examples_publish_smtp_ports_only_on_ipv4():
+    paths = [ROOT / "README.md", COMPOSE_FILE, *ROOT.glob("docs/guide/*.md"), *ROOT.glob("docker/**/*.yml")]
+    text = "".join(path.read_text(encoding="utf-8") for path in paths)
+    addresses = re.findall(r"SMTP_PUBLISH(?:=|:-|`.*such as `)([][\d.:]+)", text)
+    addresses += re.findall(r'"([][\d.:]+):2\d{3}"', "".join(re.findall("ports: .*", text)))
+    assert addresses
+    assert [address for address in addresses if not re.fullmatch(r"(\d+\.){3}\d+:\d+", address)] == []
+
+
+@pytest.mark.peers("unshare")
+@pytest.mark.parametrize(("published", "is_open"), [("25", True), ("0.0.0.0:25", False)])
+@pytest.mark.parametrize("arguments", ["mtaq.cli.prepare_volume {0} {0}/old", "mtaq doctor"])
+def test_setup_and_doctor_warn_about_open_relay_through_gateway(tmp_path, arguments, published, is_open):
+    script = (
+        "ip link set lo up; ip link add eth0 up type veth; ip address add 172.18.0.2/16 dev eth0;"
+        'ip route add default via 172.18.0.1; exec "$@"'
+    )
+    container = ["unshare", "--map-root-user", "--net", "sh", "-ec", script, "sh"]
+    if subprocess.run([*container, "true"], capture_output=True).returncode:
+        pytest.skip("needs network namespaces and iproute2")
+    (tmp_path / "old").mkdir()
+    environment = clean_environment(
+        COMPOSE_SMTP_PUBLISH=published, MTAQ_CONFIG=str(IMAGE_CONFIGURATION), MTAQ_SMTP_RANGE="172.18.0.1",
+        MTAQ_RABBITMQ_ADDRESS=f"embedded://{tmp_path}/queue", MTAQ_DATA_DIRECTORY=str(tmp_path),
+        MTAQ_RUN_DIRECTORY=f"{tmp_path}/run", MTAQ_DNS_NAMESERVER="127.0.0.1", MTAQ_SMTP_SINK_ADDRESS="127.0.0.1",
+    )  # fmt: skip
+    result = subprocess.run(
+        [*container, sys.executable, "-m", *arguments.format(tmp_path).split()],
+        cwd=ROOT, env=environment, capture_output=True, text=True, timeout=MAX_WAIT_S,
+    )  # fmt: skip
+    assert ("SMTP_PUBLISH=0.0.0.0:25" in result.stdout + result.stderr) == is_open
+    assert "doctor" in arguments or result.returncode == 0
+
+
 def test_new_console_password_replaces_only_that_of_admin(tmp_path):
     users, password = tmp_path / "console-users", tmp_path / "console-password"
     create_console_user(tmp_path)
@@ -243,7 +277,7 @@ def test_gitignore_covers_private_docker_files_but_not_shipped_ones(tmp_path):
     private = [
         ".env", "local/compose.yml", "docker/key.pem", "docker/users", "docker/tls/relay.key",
         "docker/secrets/smarthost", "docker/private/rabbitmq-address", "docker/private/secret.yaml",
-        "docker/kubernetes/secrets.env",
+        "docker/kubernetes/secrets.env", "compose.yaml",
     ]  # fmt: skip
     supplied = [
         "docker/consumer.py", "docker/mtaq.conf", "docker/requirements.txt", "docker/node/package.json",
