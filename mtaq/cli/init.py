@@ -39,6 +39,8 @@ _LOCAL_PATHS = {
 """Maps system paths in the configuration template to subdirectories of a local installation."""
 
 _SCRIPT_NAME = "consumer.py"
+#: Only for the supplied script, because one that the operator wrote earlier may need longer.
+_TIMEOUT_OPTION = " --timeout 120"
 #: Up to 0.3, ``init`` wrote this script, which has its own loop. It may hold the operator's filter, so it stays in use.
 _LOOP_SCRIPT_NAME = "inbox_to_outbox.py"
 _LOOP_SCRIPT_SERVICE = f"""\
@@ -108,8 +110,11 @@ def _init_system(root: Path, script: bool) -> int:
     _write_if_missing(etc_directory / "logrotate.d" / "mtaq", _read_shared_file("mtaq.logrotate"))
     if script:
         unit = _read_shared_file("mtaq-script.service")
-        if _write_script(etc_directory / "mtaq").name == _LOOP_SCRIPT_NAME:
+        script_path = _write_script(etc_directory / "mtaq")
+        if script_path.name == _LOOP_SCRIPT_NAME:
             unit = re.sub("ExecStart=.*", _LOOP_SCRIPT_SERVICE, unit)
+        elif not _is_supplied_script(script_path):
+            unit = unit.replace(_TIMEOUT_OPTION, "")
         unit = _render_unit(unit, program_path)
         _write_if_missing(etc_directory / "systemd" / "system" / "mtaq-script.service", unit)
     prefix = program_path.parent.parent
@@ -148,6 +153,8 @@ def _init_local(directory: Path, *, script: bool) -> int:
             )
         else:
             start_command += f"\n    {mtaq_command} script {script_path} --reload"
+            if _is_supplied_script(script_path):
+                start_command += _TIMEOUT_OPTION
     print(_NEXT_STEPS.format(configuration=config_path, mtaq=mtaq_command, start=start_command))
     return exits.OK
 
@@ -203,6 +210,10 @@ def _write_script(directory: Path) -> Path:
     path = directory / (_LOOP_SCRIPT_NAME if has_loop_script else _SCRIPT_NAME)
     _write_if_missing(path, _read_shared_file("consumer.py.example"))
     return path
+
+
+def _is_supplied_script(path: Path) -> bool:
+    return path.is_file() and path.read_bytes() == _read_shared_file("consumer.py.example").encode()
 
 
 def _read_shared_file(name: str) -> str:

@@ -83,12 +83,24 @@ def test_rerunning_init_keeps_edited_files_and_restores_missing_ones(system: Pat
 def test_init_keeps_using_the_script_of_an_earlier_version(system: Path) -> None:
     (system / "etc/mtaq/consumer.py").rename(system / "etc/mtaq/inbox_to_outbox.py")
     unit = system / "etc/systemd/system/mtaq-script.service"
-    assert parse_unit(unit)["Service"]["ExecStart"].endswith("/mtaq script /etc/mtaq/consumer.py")
+    assert parse_unit(unit)["Service"]["ExecStart"].endswith("/mtaq script /etc/mtaq/consumer.py --timeout 120")
     unit.unlink()
     assert mtaq("init", "--script", "--root", str(system)).returncode == exits.OK
     assert parse_unit(unit)["Service"]["ExecStart"].endswith("/python /etc/mtaq/inbox_to_outbox.py")
     assert "MTAQ_RABBITMQ_ADDRESS=embedded:///var/lib/mtaq/queue" in unit.read_text()
     assert not (system / "etc/mtaq/consumer.py").exists()
+
+
+def test_init_sets_no_timeout_for_the_operators_own_script(system: Path, tmp_path: Path) -> None:
+    relay = tmp_path / "relay"
+    assert "--timeout 120" in mtaq("init", "--script", str(relay)).stdout
+    for directory in (relay, system / "etc/mtaq"):
+        (directory / "consumer.py").write_text("def handle(message): ...\n")
+    unit = system / "etc/systemd/system/mtaq-script.service"
+    unit.unlink()
+    mtaq("init", "--script", "--root", str(system))
+    assert parse_unit(unit)["Service"]["ExecStart"].endswith("/mtaq script /etc/mtaq/consumer.py")
+    assert mtaq("init", "--script", str(relay)).stdout.endswith("consumer.py --reload\n")
 
 
 def test_commands_that_init_prints_relay_mail_through_the_new_script(

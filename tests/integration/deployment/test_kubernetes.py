@@ -107,8 +107,27 @@ def test_kubernetes_containers_have_a_writable_temporary_directory():
         assert not mount.get("readOnly")
 
 
-def test_kubernetes_consumer_script_matches_docker_compose_version():
-    paths = MANIFESTS / "consumer.py", ROOT / "docker/consumer.py"
+@pytest.mark.long
+def test_kubernetes_script_component_replaces_only_the_command_and_the_script(tmp_path):
+    if not shutil.which("kubectl"):
+        pytest.skip("needs kubernetes-client, which conda-forge has")
+    shutil.copytree(MANIFESTS, tmp_path, dirs_exist_ok=True)
+    with (tmp_path / "kustomization.yaml").open("a") as file:
+        file.write("components: [script]\n")
+    rows = list(yaml.safe_load_all(subprocess.check_output(["kubectl", "kustomize", tmp_path])))
+    [files] = [row["data"] for row in rows if row["kind"] == "ConfigMap"]
+    assert files == {
+        path.name: path.read_text() for path in (MANIFESTS / "mtaq.conf", MANIFESTS / "script/consumer.py")
+    }
+    [consumer] = [row for row in rows if (row["kind"], row["metadata"]["name"]) == ("Deployment", "mtaq-consumer")]
+    [container] = consumer["spec"]["template"]["spec"]["containers"]
+    command = ["mtaq", "script", "/etc/mtaq/consumer.py", "--timeout", "120"]
+    assert container == CONTAINERS["mtaq-consumer"] | {"command": command, "image": "registry.example.com/mtaq:build-1"}
+
+
+@pytest.mark.parametrize(("directory", "compose_directory"), [(".", "docker"), ("script", "docker/init")])
+def test_kubernetes_consumer_script_matches_docker_compose_version(directory, compose_directory):
+    paths = MANIFESTS / directory / "consumer.py", ROOT / compose_directory / "consumer.py"
     assert len({"\n".join(map(ast.unparse, ast.parse(path.read_text()).body[1:])) for path in paths}) == 1
 
 
