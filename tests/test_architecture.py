@@ -17,7 +17,7 @@ from tests.support.sources import SOURCES, parse_file
 ROOT = Path(__file__).resolve().parent.parent
 
 LAYERS = [
-    {"version", "former_modules"},
+    {"version", "former_modules", "launcher"},
     {"model", "storage.catalogue", "storage.shared_file"},
     {"protocols.mime", "protocols.tables", "config", "telemetry"},
     {"protocols.smtp"},

@@ -15,6 +15,7 @@ from mtaq.client.sync import Message, address_from_environment, connect
 from mtaq.deliver.senders import is_trusted
 from mtaq.feedback.records import Feedback, SentMail, find_addresses, normalize_recipient
 from mtaq.feedback.suppress import decide_suppression
+from mtaq.launcher import build_command
 from mtaq.model.times import utc_now
 
 
@@ -46,7 +47,7 @@ def suppress(gone: list[Message], expires: str, config: list[str]) -> None:
     rows = [(message.recipient, f"bad-mailbox {message['results'][-1].get('status', '')}".strip()) for message in gone]
     table = io.StringIO()
     csv.writer(table).writerows([("pattern", "reason"), *rows])
-    command = [sys.executable, "-m", "mtaq", "suppress", "import", *config, f"--expires={expires}", "-"]
+    command = build_command("mtaq", "suppress", "import", *config, f"--expires={expires}", "-")
     # In a new session, Ctrl-C does not interrupt the command.
     process = subprocess.run(command, input=table.getvalue().encode(), check=False, start_new_session=True)
     if process.returncode == os.EX_DATAERR:

@@ -7,8 +7,13 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import os
+import sys
 from collections.abc import Callable, Mapping
 from functools import partial
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec, module_from_spec
+from types import ModuleType
 from typing import Any
 
 from mtaq.config.hooks import PythonTarget
@@ -19,6 +24,9 @@ from mtaq.model.decision import Decision
 from mtaq.model.errors import ConfigError
 
 HookFunction = Callable[[Any], Any]
+
+#: The parent of the hooks in the working directory that have the name of an installed module.
+_LOCAL_PACKAGE = "_mtaq_local_hooks"
 
 _ARGUMENT_FACTORIES: dict[HookPoint, Callable[[Mapping[str, Any]], Any]] = {
     "sender": Sender.of,
@@ -81,12 +89,32 @@ def load_python_hook(target: PythonTarget, *, pipeline: bool, threads: HookThrea
 def import_object(target: PythonTarget) -> Any:
     """Import the object, instantiating it if it is a class. Raises ``ConfigError`` on failure."""
     try:
-        hook_object: Any = importlib.import_module(target.module)
+        hook_object: Any = _import_hook_module(target.module)
         for name in target.name.split("."):
             hook_object = getattr(hook_object, name)
         return hook_object() if inspect.isclass(hook_object) else hook_object
     except (Exception, SystemExit) as error:  # user code can raise anything on import
         raise ConfigError(f"{target.label} cannot be loaded: {type(error).__name__}: {error}") from error
+
+
+def _import_hook_module(name: str) -> ModuleType:
+    """Import a hook, which may be in the working directory. No file there takes the place of an installed module."""
+    try:
+        directory = os.getcwd()
+    except OSError:  # it was deleted
+        return importlib.import_module(name)
+    top_name = name.partition(".")[0]
+    if top_name == "mtaq" or os.environ.get("PYTHONSAFEPATH"):
+        return importlib.import_module(name)
+    if directory not in sys.path:
+        sys.path.append(directory)  # for good, because a hook may import its neighbours when it is called
+    local, found = PathFinder.find_spec(top_name, [directory]), find_spec(top_name)
+    if not (local and local.origin and found) or os.path.realpath(local.origin) == os.path.realpath(found.origin or ""):
+        return importlib.import_module(name)
+    package = ModuleSpec(_LOCAL_PACKAGE, None)
+    package.submodule_search_locations = [directory]
+    sys.modules.setdefault(_LOCAL_PACKAGE, module_from_spec(package))
+    return importlib.import_module(f"{_LOCAL_PACKAGE}.{name}")
 
 
 def find_hook_functions(hook_object: Any, *, pipeline: bool) -> dict[HookPoint, HookFunction]:

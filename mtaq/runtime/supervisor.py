@@ -19,6 +19,7 @@ from typing import Any
 
 from mtaq.broker.stats_relay import StatsRelay
 from mtaq.config import ConfigErrors, Settings, changed_keys, check_merged, merge_live
+from mtaq.launcher import build_command
 from mtaq.model.errors import ConfigError, TopologyMismatch
 from mtaq.net.listeners import Listener
 from mtaq.rules.blocking import start_in_thread
@@ -328,7 +329,7 @@ class Supervisor:
         inherited_fds = {listener.sock.fileno(): listener.implicit_tls for listener in listeners}
         try:
             process = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "mtaq.runtime.worker", worker.role, str(child_fd),
+                *build_command("mtaq.runtime.worker", worker.role, str(child_fd)),
                 pass_fds=[child_fd, *inherited_fds], stdin=asyncio.subprocess.DEVNULL,
                 process_group=0,  # keep Ctrl-C from workers, which may not handle signals yet
             )  # fmt: skip

@@ -1,6 +1,7 @@
 """Start mtaq's processes by forking a preloaded interpreter, which saves about a second of imports each.
 
-Inside ``enabled()``, ``subprocess`` and ``asyncio`` hand every ``python -m mtaq...`` command to a fork server.
+Inside ``enabled()``, ``subprocess`` and ``asyncio`` hand every ``python -m mtaq...`` command to a fork server,
+and likewise the commands of ``mtaq.launcher``.
 The server forks twice while the caller is a subreaper (see prctl(2)), so the new process is an ordinary child of the
 caller: signals, pipes and exit codes work as usual. A forked supervisor gets its own server for its workers.
 
@@ -34,9 +35,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
 
+from mtaq.launcher import build_command
+
 ROOT = Path(__file__).resolve().parents[2]
 
 _MODULES = ("mtaq", "tests.support.delivery_worker", "tests.support.embedded_", "tests.support.slot_worker")
+_LAUNCHER = build_command("")[:-1]
 _LAZY_IMPORTS = ("uvloop", "sqlalchemy.dialects.sqlite")
 _STARTUP_VARIABLES = ("PYTHON", "LANG", "LC_", "TZ", "LD_", "MALLOC_", "OPENSSL_", "FAKETIME")
 _UNSUPPORTED_OPTIONS = ("executable", "preexec_fn", "uid", "gid", "gids")
@@ -57,6 +61,7 @@ class Request:
 
     argv: list[str]
     cwd: str
+    imports_from_cwd: bool
     environment: dict[str, str]
     fds: list[int]
     new_session: bool
@@ -86,8 +91,8 @@ class Client:
             self.enabled
             and self._uid == os.geteuid()
             and isinstance(command, list | tuple)
-            and list(command[:2]) == [sys.executable, "-m"]
-            and command[2].startswith(_MODULES)
+            and bool(argv := _get_module_argv(list(command)))
+            and argv[0].startswith(_MODULES)
             and all(call[name] is None for name in _UNSUPPORTED_OPTIONS)
             and _startup_variables(environment) == _startup_variables(self._environment)
             and not _has_other_checkout(Path(call["cwd"] or "."))
@@ -98,7 +103,8 @@ class Client:
         streams = enumerate((call["p2cread"], call["c2pwrite"], call["errwrite"]))
         fds = {number: number if fd == -1 else fd for number, fd in streams} | {fd: fd for fd in call["pass_fds"]}
         request = Request(
-            argv=[os.fsdecode(argument) for argument in call["args"][2:]],
+            argv=[os.fsdecode(argument) for argument in _get_module_argv(list(call["args"]))],
+            imports_from_cwd=call["args"][1] == "-m",
             cwd=os.path.abspath(call["cwd"] or "."),
             environment=dict(os.environ if call["env"] is None else call["env"]),
             fds=list(fds),
@@ -168,6 +174,12 @@ def _execute_child(process: Any, *arguments: Any) -> None:
     process._child_created = True
     pipes = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
     process._close_pipe_fds(*(call[name] for name in pipes))
+
+
+def _get_module_argv(command: list[str]) -> list[str]:
+    """Return the module that *command* runs and its arguments; empty for any other command."""
+    prefixes = ([sys.executable, "-m"], _LAUNCHER)
+    return next((command[len(prefix) :] for prefix in prefixes if command[: len(prefix)] == prefix), [])
 
 
 def _startup_variables(environment: Mapping[str, str]) -> dict[str, str]:
@@ -283,6 +295,8 @@ def _apply(request: Request) -> None:
     os.environ.update(request.environment)
     tempfile.tempdir = None
     sys.argv, sys.path[0] = ["-m", *request.argv[1:]], request.cwd  # runpy replaces argv[0], as Python does
+    if not request.imports_from_cwd:
+        del sys.path[0]
     sys.modules.pop("mtaq.examples", None)  # it installs an exception hook when it is imported by -m
     for name in {request.argv[0], "mtaq.__main__"} - {"mtaq"}:
         sys.modules.pop(name, None)  # runpy warns about a module that is already imported

@@ -11,9 +11,9 @@ import contextlib
 import hashlib
 import json
 import re
-import sys
 
 from mtaq.admin.alerts.state import Level
+from mtaq.launcher import build_command
 
 TIMEOUT_S = 45
 #: Discord's limit is 2,000 characters, title included.
@@ -58,7 +58,7 @@ async def validate_target(url: str) -> str:
 async def _run_apprise(request: dict[str, object]) -> str:
     try:
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "mtaq.admin.alerts.apprise_process",
+            *build_command("mtaq.admin.alerts.apprise_process"),
             stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL,
         )  # fmt: skip
     except OSError as error:
