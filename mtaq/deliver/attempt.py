@@ -245,6 +245,10 @@ class AttemptRunner:
         transaction = await self._signing_planner.plan(message, transaction, route.provider)
         if feedback is not None and sender is not None:
             transaction = await self._signing_planner.keep_aligned(message, transaction, sender)
+        keeps_from = rule is None or rule.replace_sender is None
+        if keeps_from and not route.is_lmtp and not self._signing_planner.is_trusted(attempt.claimed.message):
+            domain = "" if feedback is None or is_sender_fixed(route, rule) else feedback.domain
+            transaction = await self._signing_planner.keep_unaligned(attempt.claimed.message, transaction, domain)
         if transaction.stored is not None:
             fold = partial(self._fold_long_lines, message=message)
             preparation = StoredPreparation(self._body_loader, fold, transaction.prepare_for_peer)

@@ -21,6 +21,7 @@ from typing import Any
 from mtaq.config.providers import SmarthostProvider, load_smarthost_providers
 from mtaq.deliver.alignment import AlignmentChecker
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.deliver.forwarding import choose_return_path
 from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.signing_keys import SigningKeyCache
@@ -242,7 +243,7 @@ class SigningPlanner:
     async def keep_aligned(self, message: OutboxMessage, transaction: Transaction, sender: Address) -> Transaction:
         """Return the planned *transaction*, with the original *sender* if its new return path may break DMARC.
 
-        Mail from untrusted clients keeps the new one: it is being forwarded, so its own sender fails SPF or is forged.
+        Mail from untrusted clients is left to ``keep_unaligned``: it is being forwarded, so its own sender fails SPF.
         """
         return_path, plan = transaction.reverse_path, transaction.prepare_for_peer
         if return_path is None or return_path == sender or not self._names.is_trusted(message.properties):
@@ -254,6 +255,29 @@ class SigningPlanner:
             signing_domains=[signer.domain for signer in plan.signers] if isinstance(plan, _SigningPlan) else (),
         )
         return replace(transaction, reverse_path=sender) if may_break_dmarc else transaction
+
+    def is_trusted(self, message: OutboxMessage) -> bool:
+        """Return whether mtaq may vouch for the From header of *message*."""
+        return self._names.is_trusted(message.properties)
+
+    async def keep_unaligned(
+        self, message: OutboxMessage, transaction: Transaction, feedback_domain: str
+    ) -> Transaction:
+        """Return the *transaction* of untrusted mail, with a return path that cannot make a forgery pass DMARC."""
+        return_path = await choose_return_path(
+            message,
+            transaction.content,
+            transaction.reverse_path,
+            feedback_domain=feedback_domain,
+            ehlo_name=self._names.ehlo_name(None),
+            new_dns_lookup=self._new_dns_lookup,
+        )
+        if return_path == transaction.reverse_path:
+            return transaction
+        self._log_unsigned(
+            message, f"sent from <{return_path or ''}>, because an untrusted client may have forged the From header"
+        )
+        return replace(transaction, reverse_path=return_path)
 
     def _log_unsigned(self, message: OutboxMessage, reason: str) -> None:
         self._events.write(

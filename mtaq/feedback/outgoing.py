@@ -54,6 +54,11 @@ class OutgoingFeedback:
         self._may_bounce = may_bounce
         self._is_trusted = is_trusted
 
+    @property
+    def domain(self) -> str:
+        """The domain of the signed return paths; empty without ``feedback-address``."""
+        return (self._options.feedback_address or "").rpartition("@")[2]
+
     def add_template_variable(self, message: OutboxMessage, default_message_id: str) -> OutboxMessage:
         """Return a templated message with its unsubscribe link among the variables, if it has a list."""
         link = self._build_link(message, message.message_id or default_message_id)

@@ -33,6 +33,7 @@ from mtaq.model.identity import RANDOM_BYTES, TRACE_RANDOM_BYTES, make_tracepare
 from mtaq.model.queue_message import INBOX_TYPE, REPORT_TYPE, QueueMessage
 from mtaq.model.reply import Reply
 from mtaq.model.stored_key import StoredKey
+from mtaq.protocols.mailauth.from_field import list_authors
 from mtaq.protocols.mime.extract import extract_shared_fields
 from mtaq.protocols.mime.headers import body_start, find_special_headers
 from mtaq.protocols.mime.tidy import HIDDEN_HEADERS, remove_hidden_headers
@@ -192,6 +193,9 @@ class Intake:
                 raise MessageRejected(codes.MAIL_LOOP, stage="content", reason="too many Received headers")
             if policy.checks is not None and options.smtp_check:
                 await run_checks(message, context, policy.checks)  # before the content is modified
+            connection = message.properties.get("connection")
+            if connection is not None and not connection["trusted"]:  # see ``mtaq.deliver.forwarding``
+                connection["authors"] = list_authors(message.content)
             header_names = self._repair_structure(message, context, header_names)
             header_properties = apply_mq_headers(message, context) if b"x-mq-" in header_names else _NO_PROPERTIES
             if b"authentication-results" in header_names:

@@ -25,6 +25,7 @@ MAX_FIELD_BYTES = 8_192
 MAX_TOKENS = 2_000
 #: Limit on Author Domains, since each needs DNS queries (RFC 9989 §11.5).
 MAX_DOMAINS = 4
+NO_DOMAIN = "no domain in the From header"
 
 _FROM_HEADER = re.compile(rb"^from[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)", re.MULTILINE | re.IGNORECASE)
 #: The lowercase name as lenient parsers match it: followed by control characters, non-ASCII bytes or folding.
@@ -98,8 +99,16 @@ def find_author_addresses(content: bytes) -> list[Address]:
     _reject_disguised_address(tokens)
     addresses = list(_iter_addresses(tokens))
     if not addresses:
-        raise _MalformedError("no domain in the From header")
+        raise _MalformedError(NO_DOMAIN)
     return addresses
+
+
+def list_authors(content: bytes) -> list[str]:
+    """Return the From addresses in lowercase; empty if the header is missing, malformed or ambiguous."""
+    try:
+        return [str(address).lower() for address in find_author_addresses(content)]
+    except ValueError:
+        return []
 
 
 def _find_from_header(content: bytes) -> bytes | None:
@@ -140,7 +149,7 @@ def parse_from_header(value: bytes) -> AuthorDomains:
     except _MalformedError as error:
         return AuthorDomains((), str(error))
     if not domains:
-        return AuthorDomains((), "no domain in the From header")
+        return AuthorDomains((), NO_DOMAIN)
     if len(domains) > MAX_DOMAINS:
         return AuthorDomains((), "too many domains in the From header")
     return AuthorDomains(domains)

@@ -42,6 +42,12 @@ _CONNECTION = (
         "Whether the client authenticated or may relay. Stored DKIM keys sign only trusted mail.",
     ),
     Property(
+        "authors",
+        TEXTS,
+        "The `From` addresses as an untrusted client sent them, by which delivery recognises a rewritten header; "
+        "empty if the header was missing or ambiguous.",
+    ),
+    Property(
         "tls",
         OBJECT,
         "TLS details; present only if the session was encrypted.",
