@@ -78,13 +78,17 @@ def plan_dsn(
     status = result.status or ""
     if not status.startswith(_DEFAULT_STATUSES[dsn_type][0]):
         status = _EXPIRED_STATUS if dsn_type == "failure" and not result.final else _DEFAULT_STATUSES[dsn_type]
+    # Anyone can choose the envelope sender, so a bounce must not deliver the content that was stopped here.
+    is_stopped = message.decision is not None or (
+        result.state == "process" and not names.is_trusted(message.properties)
+    )
     dsn: DsnFields = {
         "kind": dsn_type,
         "queue": queue,
         "message-id": recipient_id(transaction_id(names.server_id, now=now, random_bytes=entropy), 1),
         "hostname": hostname,
         "from": options.dsn_from or f"MAILER-DAEMON@{hostname}",
-        "ret": message.dsn.ret or options.dsn_ret,
+        "ret": "HDRS" if is_stopped else message.dsn.ret or options.dsn_ret,
         "until": format_time(schedule.expires_at),
         "status": status,
         "remote-mta": peer.host if peer is not None and result.has_remote_reply else None,

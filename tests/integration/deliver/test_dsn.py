@@ -369,3 +369,12 @@ async def test_exception_while_building_bounce_is_logged_and_result_still_publis
         assert await harness.deliver(outbox_json()) == "ack"
         assert (len(harness.queues.stored["failure"]), harness.queues.stored["dsn"]) == (1, [])
         assert len(harness.lines.of("bug")) == 1
+
+
+@pytest.mark.parametrize("is_trusted", [False, True])
+@pytest.mark.parametrize("is_rejected_by_script", [False, True])
+async def test_bounce_returns_content_unless_a_script_rejected_it(is_rejected_by_script, is_trusted):
+    mail = outbox_json(mime="Subject: x\r\n\r\nSecret\r\n", dsn={"ret": "FULL"}, connection={"trusted": is_trusted})
+    async with relay(Script(replies=NO_USER)) as (harness, _):
+        await harness.deliver(mail | ({"mtaq:decision": {"action": "reject"}} if is_rejected_by_script else {}))
+        assert ("Secret" in only_dsn(harness)[0].json["mime"]) is not is_rejected_by_script
