@@ -126,7 +126,14 @@ class DeliveryPipeline:
         rules, events, clock, rng = resources.rules, resources.events, resources.clock, resources.rng
         now = asyncio.get_running_loop().time
         logger = DeliveryLogger(events, now=now)
-        router = Router(options, resolver=resources.resolver, rules=rules, network=resources.network, rng=rng)
+        router = Router(
+            options,
+            resolver=resources.resolver,
+            rules=rules,
+            network=resources.network,
+            rng=rng,
+            own_hostname=partial(names.ehlo_name, None),
+        )
         self._accounts = accounts = SmarthostAccounts(router, rules, events, resources.refresh_tokens)
         self._offline_addresses = OfflineAddresses(now=now, on_offline=logger.log_offline)
         connector = Connector(

@@ -124,7 +124,11 @@ class Target:
 
 
 class Router:
-    """Resolves domains to routes and routes to addresses."""
+    """Resolves domains to routes and routes to addresses.
+
+    Args:
+        own_hostname: Returns the name under which this host may be a domain's backup MX.
+    """
 
     def __init__(
         self,
@@ -134,12 +138,14 @@ class Router:
         rules: LiveRules,
         network: NetworkContext,
         rng: random.Random,
+        own_hostname: Callable[[], str] = str,
     ) -> None:
         self.options = options
         self._rules = rules
         self._resolver = resolver
         self._network = network
         self._rng = rng
+        self._own_hostname = own_hostname
         self._default_options, self._default_rule = options.current, default_route(options.current)
         self._smarthost_routes: dict[str, tuple[RouteRule, Route]] = {}
 
@@ -283,6 +289,7 @@ class Router:
     async def _resolve(self, route: Route) -> list[Target]:
         resolved_hosts: list[_ResolvedHost] = []
         timeout_error: ResolverTimeout | None = None
+        timed_out_hosts: list[MxHost] = []
         resolve = self._resolver.search_addresses if route.is_configured else self._resolver.addresses
         for host in route.hosts:
             try:
@@ -293,6 +300,7 @@ class Router:
                 raise
             except ResolverTimeout as error:
                 timeout_error = error
+                timed_out_hosts.append(host)
         if not resolved_hosts:
             if timeout_error is not None:
                 raise HostFailure(_make_dns_timeout_result(str(timeout_error)))
@@ -306,7 +314,24 @@ class Router:
             )
         if not route.is_configured and not self.options.current.delivery_allow_private:
             resolved_hosts = self._filter_allowed_hosts(route, resolved_hosts, all_resolved=timeout_error is None)
+        if not route.is_configured:
+            resolved_hosts = self._skip_own_backup_mx(route, resolved_hosts, timed_out_hosts)
         return self._order_targets(route, resolved_hosts)
+
+    def _skip_own_backup_mx(
+        self, route: Route, resolved_hosts: list[_ResolvedHost], timed_out_hosts: Sequence[MxHost]
+    ) -> list[_ResolvedHost]:
+        """Keep only the MX hosts that rank above this host's name, which behind NAT resolves to none of its IPs.
+
+        If there are none, the name proves nothing: a relay often greets with the name of its domain's mail server.
+        """
+        name = self._own_hostname().lower().removesuffix(".")
+        rank = next((host.preference for host in route.hosts if host.name.lower() == name), 0)
+        if better_hosts := [(host, ips) for host, ips in resolved_hosts if ips and host.preference < rank]:
+            return better_hosts
+        if any(host.preference < rank for host in timed_out_hosts):
+            raise HostFailure(_make_dns_timeout_result(f"DNS lookup timed out for some MX hosts of {route.site}"))
+        return resolved_hosts
 
     def _filter_allowed_hosts(
         self, route: Route, resolved_hosts: list[_ResolvedHost], *, all_resolved: bool

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -28,6 +29,7 @@ def router(resolver: FakeResolver, seed: int = 1, *, control=None, **changes) ->
         rules=control or live_rules(lambda: START),
         network=network,
         rng=random.Random(seed),
+        own_hostname=lambda: "Relay.test",
     )
 
 
@@ -116,6 +118,29 @@ async def test_own_host_and_less_preferred_mx_hosts_are_skipped():
     """See RFC 5321 §5.1."""
     resolver = resolver_with((10, "a", "192.0.2.1"), (20, "us", OWN), (20, "b", "192.0.2.2"), (30, "c", "192.0.2.3"))
     assert await hosts_tried(resolver) == ["a"]
+
+
+@pytest.mark.parametrize("allow_private", [False, True])
+async def test_backup_mx_behind_nat_is_recognized_by_name(allow_private):
+    resolver = resolver_with((10, "a", "192.0.2.1"), (20, "relay.test", "192.0.2.2"), (20, "b", "192.0.2.3"))
+    assert await hosts_tried(resolver, delivery_allow_private=allow_private) == ["a"]
+    resolver.ips["a"] = ResolverTimeout("a")
+    assert await failure(resolver, delivery_allow_private=allow_private) == ("dns", "timeout", 451, "4.4.3", False)
+
+
+async def test_best_usable_mx_with_our_name_may_be_another_machine():
+    resolver = resolver_with((10, "relay.test", "192.0.2.1"), (20, "b", "192.0.2.2"))
+    assert await hosts_tried(resolver) == ["relay.test", "b"]
+    resolver = resolver_with((5, "a", "10.0.0.1"), (10, "relay.test", "192.0.2.1"))
+    assert await hosts_tried(resolver) == ["relay.test"]
+    resolver.ips["a"] = NoSuchDomain("a")
+    assert await hosts_tried(resolver) == ["relay.test"]
+
+
+async def test_configured_host_with_our_name_is_used():
+    found = router(resolver_with((10, "a", "192.0.2.1"), (20, "relay.test", "192.0.2.2")))
+    route = replace(await found.route("example.com"), is_configured=True)
+    assert [target.host for target in await found.resolve_targets(route)] == ["a", "relay.test"]
 
 
 async def test_own_host_as_best_mx_is_a_mail_loop():
