@@ -23,6 +23,7 @@ from typing import Literal, NamedTuple, TypeVar
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.admin.history import find_deliveries, record_events
+from mtaq.admin.inject import PUBLISH_TIMEOUT_S
 from mtaq.admin.scan import scan_all
 from mtaq.broker.port import REMOVE, Broker, Removal, ScanSelector
 from mtaq.config import Settings
@@ -32,6 +33,7 @@ from mtaq.model.amqp_headers import (
     ARRIVED_HEADER,
     CANCELLED_HEADER,
     REDELIVERED_HEADER,
+    REQUEUE,
     SCAN,
     CancellationMark,
     HeaderDict,
@@ -70,8 +72,8 @@ _SUBJECT_CAUTION = "A negated word or subject spares all mail whose subject is m
 
 CancelMode = Literal["count", "preview", "cancel"]
 CancelResult = Literal["cancelled", "deleted", "consumed", "unconfirmed", "not_queued"]
-"""``deleted`` is for dead letters and held mail. ``consumed``: a script took the message. ``unconfirmed``: it is in no
-queue, so it may be in transmission. Both are cancelled unless their attempt has begun."""
+"""``deleted`` is for dead letters, and held mail that gets no bounce. ``consumed``: a script took the message.
+``unconfirmed``: it is in no queue, so it may be in transmission. Both are cancelled unless their attempt has begun."""
 
 
 class CancelRequest(NamedTuple):
@@ -311,10 +313,14 @@ class _Canceller:
     async def scan_dead_letters(self, *, should_delete: bool) -> None:
         """Find the selected dead letters, or exempt all dead letters from a request for waiting mail.
 
-        Held mail is deleted like a dead letter, but is selected as waiting mail.
+        Held mail is deleted like a dead letter, but is selected as waiting mail. If it is to bounce, it goes to the
+        outbox with a mark instead, and a worker fails it.
         """
         for_waiting, for_failed = self._build_cancellation(), self._build_cancellation("failed")
-        outcome = self._request.outcome
+        outcome, outbox = self._request.outcome, self._queues.rabbitmq_outbox
+        # A scan has one destination, and exempted dead letters must stay in their queue.
+        destination = outbox if self._request.bounce and outcome != "waiting" else None
+        unpublished: list[QueueMessage] = []
 
         def visit(message: ScannedMessage) -> QueueMessage | Removal | None:
             is_waiting = is_held(message.body)
@@ -325,8 +331,23 @@ class _Canceller:
                 return None
             if candidate.arrived_ms is None and self._was_queued_later(message):
                 return None
+            if is_waiting and self._request.bounce:
+                return bounce(message, candidate)
             self._dead_letters.append(candidate.receipt)
             return REMOVE if should_delete else None
+
+        def bounce(message: ScannedMessage, candidate: Candidate) -> QueueMessage | Removal | None:
+            mark = CANCELLED_HEADER.write(CancellationMark(self._id, True))
+            receipt, copy = _copy_with_header(message, candidate, mark)
+            self._counted[receipt.copy_id] = receipt
+            if not should_delete:
+                return None
+            self._confirmed[receipt.copy_id] = receipt
+            copy = replace(copy, headers=REQUEUE.keep_headers(message.headers) | REDELIVERED_HEADER.write() | mark)
+            if destination is not None:
+                return copy
+            unpublished.append(copy)
+            return REMOVE
 
         def exempt(message: ScannedMessage) -> QueueMessage | None:
             """Move the arrival past the cutoff, or the condition would stop the message when it is requeued."""
@@ -336,8 +357,13 @@ class _Canceller:
             headers = SCAN.keep_headers(message.headers) | ARRIVED_HEADER.write(for_waiting.cutoff_ms + 1)
             return copy_for_republish(message, headers)
 
-        if outcome in ("all", "failed", "waiting"):
-            await self._broker.scan(self._queues.rabbitmq_dead, visit)
+        if outcome not in ("all", "failed", "waiting"):
+            return
+        counts = await self._broker.scan(self._queues.rabbitmq_dead, visit, destination=destination)
+        if destination is not None and counts.rejected:
+            self.report.warnings.append(f"{outbox} rejected {counts.rejected} messages, which stay held; try again.")
+        for copy in unpublished:
+            await self._broker.publish(outbox, copy, timeout_s=PUBLISH_TIMEOUT_S)
 
     @property
     def _stops_unlisted_mail(self) -> bool:

@@ -7,7 +7,7 @@ new ID, whose parent is the old copy.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -30,6 +30,7 @@ _STILL_QUEUED_REASON = (
     "the message is still queued. To retry a deferred message now, use `mtaq flush --id ID`; to send held mail, use "
     "`mtaq release ID`"
 )
+_STOPPED_REASON = "your script did not pass it, or an operator stopped it. To send it anyway, resend it by its copy ID"
 #: Properties that describe the original delivery and must not carry over.
 _STALE_PROPERTIES = (
     "message-id", "parent-copy-id", "results", "seen", "nextattempt", "delayed", "maxdelivertime", "idempotency-key",
@@ -45,7 +46,8 @@ class ResendResult(NamedTuple):
         new_id: The ID it was resent under (a dead letter keeps its ID); empty if it was not resent.
         note: Why it was not resent, or how it differs from the original; may be empty.
         copy_id: The original's copy ID; empty, like *recipient*, if nothing is known about *id*.
-        is_skipped: Whether it was left out on purpose, so that its recipient does not get it twice.
+        is_skipped: Whether it was left out on purpose, as stopped mail or so that nobody gets it twice.
+        is_stopped: Whether it was skipped because a script, a hook or an operator had stopped it.
     """
 
     id: str
@@ -54,6 +56,7 @@ class ResendResult(NamedTuple):
     copy_id: str = ""
     recipient: str = ""
     is_skipped: bool = False
+    is_stopped: bool = False
 
 
 async def resend_messages(
@@ -63,6 +66,7 @@ async def resend_messages(
     known_copies: Iterable[Copy] = (),
     *,
     only_known: bool = False,
+    searched_ids: Collection[str] = (),
     dry_run: bool = False,
 ) -> list[ResendResult]:
     """Resend the copies with the given copy IDs or message IDs where possible; see ``choose_copies``.
@@ -70,6 +74,7 @@ async def resend_messages(
     Args:
         known_copies: The copies that the history has for these IDs, oldest first.
         only_known: Ignore any other copies in the queues.
+        searched_ids: Those of *ids* that a search found. The operator did not name them, so stopped mail is skipped.
         dry_run: Only report what would happen.
 
     Raises:
@@ -77,7 +82,12 @@ async def resend_messages(
     """
     search = CopySearch(ids, known_copies, only_known=only_known)
     await search.scan(broker, settings)
-    chosen = {copy: id for id, copies in search.copies_by_id.items() for copy in choose_copies(copies)}
+    chosen = {
+        copy: id
+        for id, copies in search.copies_by_id.items()
+        for copy in choose_copies(copies)
+        if not (copy.is_stopped and id in searched_ids)
+    }
     dead_letters = {copy: id for copy, id in chosen.items() if copy.is_dead_letter}
     results = await _requeue_dead_letters(broker, settings, dead_letters, dry_run=dry_run) if dead_letters else []
     for copy, id in chosen.items():
@@ -107,17 +117,21 @@ def choose_copies(copies: Sequence[Copy]) -> list[Copy]:
     """Decide which of the copies that share an ID to resend.
 
     A single copy is always chosen. Of several, only the failed ones are, unless all were delivered: then each recipient
-    gets the latest copy again.
+    gets the latest copy again. Stopped copies count as failed only if no other copy has failed.
     """
     if len(copies) == 1:
         return list(copies)
     if all(copy.state == "delivered" for copy in copies):
         with_content_last = sorted(copies, key=lambda copy: copy.mail is not None)
         return list({copy.recipient.lower(): copy for copy in with_content_last}.values())
-    return [copy for copy in copies if copy.state == "failed" and not copy.is_replaced]
+    failed = [copy for copy in copies if copy.state == "failed"]
+    candidates = [copy for copy in failed if not copy.is_stopped] or failed
+    return [copy for copy in candidates if not copy.is_replaced]
 
 
 def _describe_skipped(id: str, copy: Copy) -> ResendResult:
+    if copy.is_stopped:
+        return ResendResult(id, "", _STOPPED_REASON, copy.id, copy.recipient, is_skipped=True, is_stopped=True)
     reasons = {"pending": "it is still queued", "delivered": "it was delivered", "failed": "it was already resent"}
     return ResendResult(id, "", reasons[copy.state], copy.id, copy.recipient, is_skipped=True)
 

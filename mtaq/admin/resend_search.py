@@ -11,12 +11,14 @@ from mtaq.broker.port import Broker
 from mtaq.broker.requeue import QueuedMail
 from mtaq.broker.setup import archive_queues
 from mtaq.config import Settings
+from mtaq.deliver.cancellation import CANCELLED_DESCRIPTION
 from mtaq.model.amqp_headers import DEAD_QUEUE_HEADER, OUTCOME_HEADER, is_returned_result
 from mtaq.model.codec import is_stored
 from mtaq.model.errors import UnconfirmedPublish
 from mtaq.model.queue_message import RESULT_TYPE, ScannedMessage
 from mtaq.model.script_decision import is_held
-from mtaq.telemetry.event_types import REPEATED
+from mtaq.telemetry.event_types import CANCELLED, REPEATED
+from mtaq.telemetry.status_text import REJECTED_BY_SCRIPT
 
 #: How many messages of each result or archive queue are searched, oldest first.
 MAX_SCANNED_MESSAGES = 200_000
@@ -42,6 +44,9 @@ _PENDING_STATUSES = (
     "cancelling",
     "awaiting_release",
 )
+#: The statuses of mail that a script, a hook or an operator did not let through. Mail that expired in a script's retry
+#: queue is among the rejected.
+STOPPED_STATUSES = (REJECTED_BY_SCRIPT, "discarded", "consumed", "dropped", CANCELLED, "purged")
 
 CopyState = Literal["delivered", "failed", "pending"]
 
@@ -56,6 +61,7 @@ class Copy:
         mail: The result or archived copy that has its content.
         is_dead_letter: Whether it can be requeued instead.
         problem: Why *mail* is missing, although the content was found.
+        is_stopped: Whether it has one of the ``STOPPED_STATUSES``.
     """
 
     id: str
@@ -66,6 +72,12 @@ class Copy:
     mail: QueuedMail | None = None
     is_dead_letter: bool = False
     problem: str = ""
+    is_stopped: bool = False
+
+    @classmethod
+    def from_status(cls, id: str, message_id: str, recipient: str, status: str) -> Copy:
+        """Describe a copy, given its status in a trace or in the console."""
+        return cls(id, message_id, recipient, classify_status(status), is_stopped=status in STOPPED_STATUSES)
 
     def is_in(self, mail: QueuedMail) -> bool:
         """Return whether *mail* is this copy or its result.
@@ -86,6 +98,13 @@ def classify_status(status: str) -> CopyState:
     if status in ("delivered", "duplicate", REPEATED):
         return "delivered"
     return "pending" if status in _PENDING_STATUSES else "failed"
+
+
+def _is_rejection_or_cancellation(attempt: object) -> bool:
+    """Return whether an item of ``results`` records the decision of a script or an operator."""
+    if not isinstance(attempt, dict) or (attempt.get("state"), attempt.get("result")) != ("process", "error"):
+        return False
+    return attempt.get("code") == 550 or attempt.get("description") == CANCELLED_DESCRIPTION
 
 
 def _has_sent_content(result: Mapping[str, Any]) -> bool:
@@ -161,6 +180,8 @@ class CopySearch:
             copy.state == "pending" or is_late_bounce or is_returned_result(message.headers)
         ):
             copy.state = state
+        if copy.state == "failed" and _is_rejection_or_cancellation(last_result):
+            copy.is_stopped = True
         if _has_sent_content(mail.properties):
             self._keep(copy, mail)
 

@@ -34,6 +34,7 @@ from mtaq.cli.terminal import print_error
 from mtaq.config import Settings
 from mtaq.model.errors import BadMessage, StoreError
 from mtaq.model.queue_message import ScannedMessage
+from mtaq.model.script_decision import is_held
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
 from mtaq.storage.content.store import MessageStore, open_message_store
@@ -101,6 +102,7 @@ class _StoredContentCopier:
 def _export(args: argparse.Namespace) -> int:
     stdout = sys.stdout.buffer
     content_copier = _StoredContentCopier(args)
+    held_count = 0
 
     async def operation(settings: Settings, broker: Broker) -> int:
         content_copier.open(settings)
@@ -109,7 +111,7 @@ def _export(args: argparse.Namespace) -> int:
         failure: OSError | None = None
 
         def write(message: ScannedMessage) -> None:
-            nonlocal failure
+            nonlocal failure, held_count
             if failure is not None:
                 return
             try:
@@ -119,6 +121,7 @@ def _export(args: argparse.Namespace) -> int:
                 failure = error
                 scan_task.cancel()
             progress.add(1)
+            held_count += args.queue == settings.queues.rabbitmq_dead and is_held(message.body)
 
         scan_task = asyncio.ensure_future(scan_all(broker, args.queue, write))
         try:
@@ -136,7 +139,11 @@ def _export(args: argparse.Namespace) -> int:
         return progress.count
 
     count = run_with_broker(args, operation)
-    print(json.dumps({"exported": count}) if args.json else f"exported {count} messages", file=sys.stderr)
+    counts, summary = {"exported": count}, f"exported {count} messages"
+    if held_count:  # with the total as its limit, a purge would delete dead letters that were never exported
+        counts["held"] = held_count
+        summary = f"exported {count - held_count} dead letters, and {held_count} held messages that a purge won't count"
+    print(json.dumps(counts) if args.json else summary, file=sys.stderr)
     return exits.DATA if content_copier.failures else exits.OK
 
 

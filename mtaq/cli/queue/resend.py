@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from mtaq.admin.resend import ResendResult, resend_messages
-from mtaq.admin.resend_search import Copy, classify_status
+from mtaq.admin.resend_search import Copy
 from mtaq.broker.port import Broker
 from mtaq.cli.helpers import add_command
 from mtaq.cli.parser import Subparsers
@@ -46,7 +46,7 @@ def _find_copies(directory: Path, id: str) -> list[Copy]:
     """Return the copies in the history that have *id* as their copy ID or message ID."""
     traces = find_traces(directory, Query((Term("id", id.lower()),)), limit=MAX_TRACES).traces
     copies = [
-        Copy(trace.copy_id, trace.message_id, trace.recipient, classify_status(trace.status))
+        Copy.from_status(trace.copy_id, trace.message_id, trace.recipient, trace.status)
         for trace in traces
         if id in (trace.copy_id, trace.message_id)
     ]
@@ -82,6 +82,8 @@ def _run_resend(args: argparse.Namespace) -> int:
         for result in results:
             is_error = not result.new_id and not result.is_skipped
             print(sanitize_text(_format_line(result, args.dry_run)), file=sys.stderr if is_error else sys.stdout)
+        if stopped_count := sum(result.is_stopped for result in results):
+            print(f"skipped {stopped_count} stopped {'copy' if stopped_count == 1 else 'copies'}")
     resent_ids = {id for result in results if result.new_id for id in (result.id, result.copy_id)}
     is_complete = all(result.new_id or (result.is_skipped and result.id in resent_ids) for result in results)
     return exits.OK if is_complete else exits.FAILURE

@@ -12,7 +12,7 @@ from mtaq.console.api.actions import DryRun
 from mtaq.console.api.idempotency import IdempotencyKey, IdempotentRoute
 from mtaq.console.api.queries import ConsoleDep
 from mtaq.console.mail.selection import MAX_SELECTED_MESSAGES, MessageSelection
-from mtaq.console.schemas.mail import CancelEffect, MessageHeaders, MessageList, TraceDetails, Transcript
+from mtaq.console.schemas.mail import CancelEffect, MessageHeaders, MessageList, ResendEffect, TraceDetails, Transcript
 from mtaq.console.schemas.rules import Effect
 from mtaq.model.script_decision import MAX_TEXT_CHARS
 
@@ -100,8 +100,11 @@ async def cancel(
 @router.post("/messages/again")
 async def again(
     console: ConsoleDep, chosen: SelectedMessages, key: IdempotencyKey = "", dry_run: DryRun = False
-) -> Effect:
-    """Resend delivered or failed messages whose content was retained. Returns 409 if none can be resent."""
+) -> ResendEffect:
+    """Resend delivered or failed messages whose content was retained. Returns 409 if none can be resent.
+
+    A query skips mail that a script did not pass, or that an operator stopped; `ids` resends it.
+    """
     return await console.mail.resend(chosen.to_selection(), dry_run=dry_run)
 
 

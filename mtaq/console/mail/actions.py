@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from mtaq.admin.resend import ResendResult, resend_messages
-from mtaq.admin.resend_search import Copy, classify_status
+from mtaq.admin.resend_search import Copy
 from mtaq.console.formatting import spell_count
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import FAILED
@@ -23,7 +23,7 @@ from mtaq.console.problems import FieldError
 from mtaq.console.queues.actions import flush, require_broker
 from mtaq.console.rules.suppressions import SuppressionService
 from mtaq.console.schemas.common import Chip
-from mtaq.console.schemas.mail import MessageRow
+from mtaq.console.schemas.mail import MessageRow, ResendEffect
 from mtaq.console.schemas.rules import Effect
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now
@@ -86,7 +86,7 @@ class MailActions:
         [row, *_] = await self._select_rows(MessageSelection([id]))
         return await self._record_audit(await flush(self._state, site="", ids=[row.copy_id], dry_run=False))
 
-    async def resend(self, selection: MessageSelection, *, dry_run: bool) -> Effect:
+    async def resend(self, selection: MessageSelection, *, dry_run: bool) -> ResendEffect:
         """Resend the selected messages whose content was retained.
 
         Raises:
@@ -95,26 +95,32 @@ class MailActions:
         """
         rows = {(row.copy_id, row.recipient): row for row in reversed(await self._select_rows(selection))}
         require_broker(self._state)
-        copies = [Copy(row.copy_id, row.id, row.recipient, classify_status(row.status)) for row in rows.values()]
+        copies = [Copy.from_status(row.copy_id, row.id, row.recipient, row.status) for row in rows.values()]
         await self._queries.run(lambda index: _mark_replaced(index, copies))
         # A copy that was not selected by its own ID is subject to the rule for shared IDs.
         ids = [copy.id if not selection.ids or copy.id in selection.ids else copy.message_id for copy in copies]
         results = await resend_messages(
-            self._state.queues.broker, self._state.settings, reversed(ids), copies, only_known=True, dry_run=dry_run
+            self._state.queues.broker,
+            self._state.settings,
+            reversed(ids),
+            copies,
+            only_known=True,
+            searched_ids=set(ids).difference(selection.ids),
+            dry_run=dry_run,
         )
         resends = [resend for resend in results if resend.new_id]
         resent_rows = [rows[resend.copy_id, resend.recipient] for resend in resends]
         skip_reasons = Counter(
             _describe_skip_reason(resend, rows[resend.copy_id, resend.recipient])
             for resend in results
-            if not resend.new_id
+            if not resend.new_id and not resend.is_stopped
         )
+        stopped_rows = [rows[result.copy_id, result.recipient] for result in results if result.is_stopped]
+        skip_texts = [_describe_skipped(count, cause, len(results)) for cause, count in skip_reasons.items()]
+        if stopped_rows:
+            skip_texts.append(_describe_stopped(stopped_rows, dry_run=dry_run))
         if not resends:
-            raise FieldError(
-                "ids",
-                " ".join(_describe_skipped(count, cause, len(results)) for cause, count in skip_reasons.items()),
-                409,
-            )
+            raise FieldError("ids", " ".join(skip_texts), 409)
         sentences = [Chip(text=_describe_resent(resent_rows, dry_run=dry_run), tone="plain")]
         already_delivered_count = sum(row.outcome == "delivered" for row in resent_rows)
         if already_delivered_count:
@@ -125,16 +131,13 @@ class MailActions:
             for note, count in Counter(result.note for result in resends).items()
             if note
         ]
-        sentences += [
-            Chip(text=_describe_skipped(count, cause, len(results)), tone="lost")
-            for cause, count in skip_reasons.items()
-        ]
+        sentences += [Chip(text=text, tone="lost") for text in skip_texts]
         if dry_run:
             sentences.append(Chip(text="Sending cannot be undone."))
         command = f"mtaq resend {shlex.join(dict.fromkeys(resend.id for resend in resends))}"
-        return await self._record_audit(
-            Effect(sentences=sentences, command=command, done=not dry_run, ids=[resend.new_id for resend in resends])
-        )
+        new_ids = [resend.new_id for resend in resends]
+        effect = await self._record_audit(Effect(sentences=sentences, command=command, done=not dry_run, ids=new_ids))
+        return ResendEffect(**dict(effect), skipped=len(stopped_rows))
 
     async def suppress(
         self, selection: MessageSelection, texts: Mapping[str, str], *, dry_run: bool
@@ -218,6 +221,14 @@ def _describe_resent(rows: Sequence[MessageRow], *, dry_run: bool) -> str:
     row = rows[0]
     subject = f"“{row.subject}”" if row.subject else "The message"
     return f"{subject} {verb} to {row.recipient} again."
+
+
+def _describe_stopped(rows: Sequence[MessageRow], *, dry_run: bool) -> str:
+    verb = "will be" if dry_run else "was" if len(rows) == 1 else "were"
+    text = f"{spell_count(len(rows), 'message')} that your script did not pass or an operator stopped {verb} skipped"
+    if expired_count := sum(row.status == "rejected_by_script" and row.enhanced_code == "5.4.7" for row in rows):
+        text += f", including {expired_count} that expired while the script kept failing"
+    return f"{text}. To send such a message anyway, resend it by its ID."
 
 
 def _describe_skip_reason(result: ResendResult, row: MessageRow) -> str:

@@ -176,6 +176,13 @@ class CancelResult(ResponseModel):
     copy_id: str
 
 
+class ResendEffect(Effect):
+    """The result of a resend, or its preview."""
+
+    skipped: int
+    """How many messages were left out because a script did not pass them, or an operator stopped them."""
+
+
 class CancelEffect(Effect):
     """The result of a cancel request, or its preview in a dry run."""
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.admin.resend import resend_messages
+from mtaq.admin.resend import choose_copies, resend_messages
 from mtaq.admin.resend_search import Copy
 from mtaq.broker.setup import create_broker, required_queues
 from mtaq.config import load
@@ -17,7 +17,7 @@ MESSAGE: dict[str, object] = {"message-id": "a.1", "recipient": "ann@example.com
 
 
 async def resend(
-    directory: Path, queue: str, message: dict[str, object], kind: str, known=()
+    directory: Path, queue: str, message: dict[str, object], kind: str, known=(), searched_ids=()
 ) -> tuple[str, str, list[str]]:
     """Publish *message* to *queue* and resend it. Return the new ID, the note and the IDs in the outbox."""
     overrides = [
@@ -33,7 +33,7 @@ async def resend(
         await broker.publish(
             queue, QueueMessage(body=body, type=kind, correlation_id="a.1", headers={"reason": "x"}), timeout_s=30
         )
-        [outcome] = await resend_messages(broker, settings, ["a.1"], known)
+        [outcome] = await resend_messages(broker, settings, ["a.1"], known, searched_ids=searched_ids)
         outbox_ids: list[str] = []
         await broker.scan("outbox", lambda waiting: outbox_ids.append(json.loads(waiting.body)["message-id"]))
         return outcome.new_id, outcome.note, outbox_ids
@@ -87,3 +87,25 @@ async def test_archived_original_is_resent_only_to_its_own_recipient(tmp_path: P
     copy = Copy("copy.1", "a.1", recipient, "failed")
     new_id, note, outbox_ids = await resend(tmp_path, "archive", MESSAGE, INBOX_TYPE, [copy])
     assert (bool(new_id), len(outbox_ids), "someone else" in note) == (is_resent, is_resent, not is_resent)
+
+
+@pytest.mark.parametrize(
+    ("status", "attempt", "is_resent"),
+    [
+        ("queued", {"state": "process", "result": "error", "code": 550, "status": "5.4.7"}, False),
+        ("cancelling", {"state": "process", "result": "error", "description": "cancelled by the operator"}, False),
+        ("failed", {"state": "process", "result": "timeout", "code": 554, "status": "5.4.7"}, True),
+        ("failed", {"state": "rcptto", "result": "error", "code": 550, "status": "5.7.1"}, True),
+    ],
+)
+async def test_search_skips_stopped_mail_even_if_the_history_lags(tmp_path: Path, status, attempt, is_resent) -> None:
+    copy = Copy.from_status("c.1", "a.1", "ann@example.com", status)
+    result = MESSAGE | {"copy-id": "c.1", "results": [attempt]}
+    _, _, outbox_ids = await resend(tmp_path, "results", result, RESULT_TYPE, [copy], searched_ids=["a.1"])
+    assert (len(outbox_ids), copy.is_stopped) == (is_resent, not is_resent)
+
+
+@pytest.mark.parametrize(("other", "expected"), [("failed", "failed"), ("delivered", "discarded")])
+def test_shared_id_means_a_stopped_copy_only_if_no_other_failed(other, expected) -> None:
+    copies = [Copy.from_status(status, "a.1", f"{status}@example.com", status) for status in ("discarded", other)]
+    assert [copy.id for copy in choose_copies(copies)] == [expected]
