@@ -19,6 +19,7 @@ from pathlib import Path
 from mtaq.model.errors import ContentLost, StoreFull, StoreUnavailable
 from mtaq.model.stored_key import get_origin_store_id
 from mtaq.storage.content.objects import MARKER_NAME, StoredObject, is_managed_name
+from mtaq.storage.content.ownership import StoreOwner, find_other_owner
 
 #: Temporary files older than this were left by a crashed process.
 _STALE_TEMP_FILE_S = 86_400
@@ -82,12 +83,14 @@ class DirectoryBackend:
         path = self._get_path(name)
         if not self._has_marker():
             raise self._make_missing_file_error(name)
+        # New objects are the relay's own, unless root runs a command in its place.
+        owner = None if is_new and os.geteuid() else find_other_owner(self._directory)
         try:
             try:
-                return FileUpload(path, is_new=is_new)
+                return FileUpload(path, is_new=is_new, owner=owner)
             except FileNotFoundError:
-                self._make_directories(Path(path).parent)
-                return FileUpload(path, is_new=is_new)
+                self._make_directories(Path(path).parent, owner)
+                return FileUpload(path, is_new=is_new, owner=owner)
         except OSError as error:
             raise _to_store_error(error) from error
 
@@ -129,7 +132,8 @@ class DirectoryBackend:
     def touch(self, name: str) -> None:
         """Create an empty file, or update its modification time."""
         try:
-            os.close(os.open(self._get_path(name), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666))
+            owner = None if os.geteuid() else find_other_owner(self._directory)
+            _open_for(owner, self._get_path(name), os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         except OSError as error:
             raise _to_store_error(error) from error
 
@@ -199,12 +203,18 @@ class DirectoryBackend:
         shards = [name[2 * level : 2 * level + 2] for level in range(self._depth)] if is_managed_name(name) else []
         return os.path.join(self._directory, *shards, name)
 
-    def _make_directories(self, directory: Path) -> None:
+    def _make_directories(self, directory: Path, owner: StoreOwner | None) -> None:
         """Create a directory and any missing parents, and sync them to disk."""
         if directory.is_dir():
             return
-        self._make_directories(directory.parent)
-        directory.mkdir(mode=0o750, exist_ok=True)
+        self._make_directories(directory.parent, owner)
+        with contextlib.suppress(FileExistsError):
+            directory.mkdir(mode=0o750)
+            try:
+                _open_for(owner, directory, os.O_RDONLY | os.O_DIRECTORY)
+            except PermissionError:
+                directory.rmdir()
+                raise
         _fsync_directory(directory.parent)
 
     def _has_marker(self) -> bool:
@@ -227,11 +237,17 @@ class FileUpload:
     which saves the file system a second commit; if a crash leaves it incomplete, no message refers to it.
     """
 
-    def __init__(self, path: str, *, is_new: bool) -> None:
+    def __init__(self, path: str, *, is_new: bool, owner: StoreOwner | None = None) -> None:
         self._directory, name = os.path.split(path)
         self._final_path = path
         self._path = path if is_new else os.path.join(self._directory, f".{name}~{secrets.token_hex(4)}")
         self._file = io.FileIO(self._path, "x")
+        if owner is not None:
+            try:
+                owner.grant_access(self._file.fileno())
+            except OSError:
+                self.abort()
+                raise
 
     def write(self, data: bytes) -> None:
         """Append *data*."""
@@ -259,6 +275,16 @@ class FileUpload:
             self._file.close()
         with contextlib.suppress(OSError):
             os.unlink(self._path)
+
+
+def _open_for(owner: StoreOwner | None, path: str | Path, flags: int) -> None:
+    """Open and close *path*, and give *owner* access to it."""
+    descriptor = os.open(path, flags | os.O_NOFOLLOW, 0o666)
+    try:
+        if owner is not None:
+            owner.grant_access(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def _fsync_directory(directory: str | Path) -> None:

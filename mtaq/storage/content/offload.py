@@ -12,7 +12,7 @@ import orjson
 
 from mtaq.model.codec import CONTENT_PROPERTIES, decode_content, stored_properties
 from mtaq.model.copies import update_amqp_id
-from mtaq.model.errors import BadMessage
+from mtaq.model.errors import BadMessage, StoreUnavailable
 from mtaq.model.queue_message import QueueMessage
 from mtaq.model.stored_key import StoredKey, new_object_name
 from mtaq.protocols.mime.headers import body_start
@@ -38,10 +38,20 @@ async def offload_content(properties: Mapping[str, Any], store: MessageStore, *,
     If ``mime`` is a structured object, its attachments are moved instead.
 
     Invalid content is left in place for delivery to report. *copies* is the number of recipients that share it.
+    Content also stays in place if the store belongs to a user who does not share it, because no retry would succeed.
 
     Raises:
         StoreUnavailable: The content could not be written.
     """
+    try:
+        return await _move_content(properties, store, copies)
+    except StoreUnavailable as error:
+        if isinstance(error.__cause__, PermissionError) and await store.run(store.belongs_to_other_user):
+            return dict(properties)
+        raise
+
+
+async def _move_content(properties: Mapping[str, Any], store: MessageStore, copies: int) -> dict[str, Any]:
     result, mime = dict(properties), properties.get("mime")
     if isinstance(mime, dict):
         attachments = mime.get("attachments")

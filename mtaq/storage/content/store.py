@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import os
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -59,6 +60,7 @@ class MessageStore:
             self.backend = BucketBackend(address, timeout_s=timeout_s)
         self.guard: SpaceGuard | None = None
         self.algorithm: ChecksumAlgorithm = "sha256"
+        self._address = address
         self._timeout_s = timeout_s
         self._executor = ThreadPoolExecutor(threads, thread_name_prefix="store")
 
@@ -91,6 +93,13 @@ class MessageStore:
     async def store_id(self) -> str:
         """Like ``read_id``, without blocking the event loop."""
         return await self.run(self.read_id)
+
+    def belongs_to_other_user(self) -> bool:
+        """Return whether the store is a directory that the user of this process does not own. Blocks."""
+        try:
+            return self._address.kind == "dir" and os.stat(self._address.location).st_uid != os.geteuid()
+        except OSError as error:
+            return isinstance(error, PermissionError)
 
     # Writing.
 
