@@ -24,6 +24,7 @@ from mtaq.deliver.live_options import LiveOptions
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.results import ResultPublisher
 from mtaq.deliver.senders import is_trusted
+from mtaq.model.amqp_headers import CANCELLED_HEADER, CancellationMark
 from mtaq.model.copies import compute_checksum, derive_copy_id, format_amqp_id
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.queue_message import INBOX_TYPE, REPORT_TYPE, RESULT_TYPE, QueueMessage, QueueSpec
@@ -264,3 +265,9 @@ def test_sender_hears_about_stored_mail_that_a_script_failed_on(tmp_path: Path) 
     finally:
         relay.cleanup()
         sink.cleanup()
+
+
+async def test_cancelled_dead_letter_bounces_only_if_the_operator_asked(host: Host) -> None:
+    for name, bounce in (("asked", True), ("silent", False)):
+        await host.add(name, amqp={"headers": CANCELLED_HEADER.write(CancellationMark("0" * 32, bounce))})
+    assert await host.check(5.1) == ["asked"]

@@ -17,6 +17,7 @@ def test_content_is_finished_only_when_every_copy_has_a_final_outcome(tmp_path: 
         "rejected": None,
         "discarded": None,
         "later": KeepReason.UNFINISHED,
+        "scheduled": KeepReason.UNFINISHED,
         "copied": KeepReason.UNFINISHED,
         "held": KeepReason.UNFINISHED,
         "dropped": KeepReason.UNFINISHED,
@@ -29,7 +30,7 @@ def test_content_is_finished_only_when_every_copy_has_a_final_outcome(tmp_path: 
     }
     sink = Sink(tmp_path, "--rule", "rcpt to=*later@*: 450 4.2.2 Full", "--rule", "rcpt to=rejected@*: 550 5.1.1 No")
     sink.start()
-    options = {"storage_threshold": "10KB", "storage_max_size": "1GB", "retry_interval": 600}
+    options = {"storage_threshold": "10KB", "storage_max_size": "1GB", "retry_interval": 600, "log_level": "debug"}
     relay = start_relay(tmp_path, sink, **options)
     try:
         for case in expected:
@@ -48,6 +49,8 @@ def test_content_is_finished_only_when_every_copy_has_a_final_outcome(tmp_path: 
                         message.content = b"Subject: too large\r\n\r\n"
                     elif case == "copied":
                         message.bcc("later@example.com")
+                    elif case == "scheduled":
+                        message["delayed"] = "2999-01-01 00:00:00"
                     elif case == "kept":
                         message["keepmime"] = True
                     elif case == "held":
@@ -61,13 +64,14 @@ def test_content_is_finished_only_when_every_copy_has_a_final_outcome(tmp_path: 
                         message.forward("outbox")
                 if number == 2 * len(expected):
                     break
-        counts = {"delivery.delivered": 20, "delivery.deferred": 4, "message.held": 2, "message.discarded": 1}
+        counts = {"delivery.delivered": 21, "delivery.deferred": 4, "message.held": 2, "message.discarded": 1}
 
         def count_events(name: str) -> int:
             return sum(event["forward_path"] != "ada@example.org" for event in relay.events(name))  # except bounces
 
         wait_until(lambda: {name: count_events(name) for name in counts} == counts, "all outcomes")
         wait_until(lambda: relay.events("delivery.failed"), "the rejection")
+        wait_until(lambda: relay.events("delivery.parked"), "the scheduled copy")
         assert relay.stop() == 0
         entries = group_entries(DirectoryBackend(str(tmp_path / "store"), 1).list_objects())
         obstacles = {entry.name: entry.find_early_obstacle() for entry in entries}
