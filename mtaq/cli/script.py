@@ -7,6 +7,7 @@ unavailable at the start. With ``--try``, it is 1 if the script fails on a recip
 from __future__ import annotations
 
 import argparse
+import contextlib
 import functools
 import io
 import logging
@@ -20,6 +21,7 @@ from mtaq.cli.terminal import print_error
 from mtaq.client.queues import connect
 from mtaq.client.script.consumption import ScriptOptions
 from mtaq.client.script.loading import UnusableScript
+from mtaq.client.script.restart import Restarter
 from mtaq.client.script.runner import ScriptRunner
 from mtaq.config import ConfigErrors, Settings
 from mtaq.config.loading import load_keys
@@ -29,12 +31,15 @@ from mtaq.runtime import exits
 from mtaq.runtime.loop import run_in_loop
 
 MAX_WORKERS = 1000
+MAX_TIMEOUT_S = 86_400
 
 #: Only these are read, because the script's user may not be allowed to read the relay's certificates and keys.
 _KEYS = (
     "rabbitmq-address", "rabbitmq-verify", "rabbitmq-inbox", "rabbitmq-outbox", "rabbitmq-dead", "storage-address",
     "max-delivertime",
 )  # fmt: skip
+#: The queues that hold no mail for ``--deliver`` to deliver.
+_NON_MAIL_KEYS = ("rabbitmq-results", "rabbitmq-success", "rabbitmq-failure", "rabbitmq-retry", "rabbitmq-dead")
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
@@ -43,8 +48,14 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     add_argument = parser.add_argument
     add_argument("file", metavar="FILE", type=Path, help="a Python file that defines handle(message)")
     add_argument(
-        "--queue", metavar="NAME", help="read this queue instead of the inbox; returning then only acknowledges"
-    )
+        "--queue", metavar="NAME",
+        help="read this queue instead of the inbox; returning then deletes the message, unless you add --deliver",
+    )  # fmt: skip
+    add_argument("--deliver", action="store_true", help="with --queue: returning delivers the mail, as on the inbox")
+    add_argument(
+        "--timeout", metavar="SECONDS", type=_parse_timeout,
+        help="retry a message whose call takes longer; default: when RabbitMQ takes the message back",
+    )  # fmt: skip
     add_argument("--workers", metavar="N", type=_parse_workers, default=1, help="handle N messages at once; default: 1")
     add_argument("--reload", action="store_true", help="load the script again whenever it is edited")
     add_argument(
@@ -63,6 +74,13 @@ def _parse_workers(text: str) -> int:
     if not (text.isascii() and text.isdigit() and 1 <= int(text) <= MAX_WORKERS):
         raise argparse.ArgumentTypeError(f"expected a number from 1 to {MAX_WORKERS}")
     return int(text)
+
+
+def _parse_timeout(text: str) -> float:
+    with contextlib.suppress(ValueError):
+        if 0 < (timeout_s := float(text)) <= MAX_TIMEOUT_S:
+            return timeout_s
+    raise argparse.ArgumentTypeError(f"expected a number of seconds above 0 and up to {MAX_TIMEOUT_S}")
 
 
 def _run_command(args: argparse.Namespace) -> int:
@@ -95,12 +113,16 @@ def _run_command(args: argparse.Namespace) -> int:
 
 
 def _run_script(args: argparse.Namespace) -> int:
-    settings = load_keys(_KEYS, path=args.config, environ=os.environ, overrides=args.overrides)
+    non_mail_keys = _NON_MAIL_KEYS if args.deliver else ()
+    settings = load_keys((*_KEYS, *non_mail_keys), path=args.config, environ=os.environ, overrides=args.overrides)
     queues = settings.queues
     queue, outbox = args.queue or queues.rabbitmq_inbox, queues.rabbitmq_outbox
     if not queue or queue == outbox or is_outbox_subqueue(queue, outbox):
         problem = "a script cannot read the outbox; give received mail a queue of its own with rabbitmq-inbox"
         return print_error("script", problem if queue else "rabbitmq-inbox is empty; pass --queue", exits.CONFIG)
+    for key in non_mail_keys:
+        if queue == getattr(queues, key.replace("-", "_")):
+            return print_error("script", f"--deliver needs a queue of mail, but {queue} is {key}", exits.USAGE)
     options = ScriptOptions(
         queue=queue,
         is_inbox=queue == queues.rabbitmq_inbox,
@@ -108,12 +130,17 @@ def _run_script(args: argparse.Namespace) -> int:
         dead=queues.rabbitmq_dead,
         workers=args.workers,
         max_delivertime_s=settings.deliver.max_delivertime,
+        delivers=args.deliver,
+        timeout_s=args.timeout,
     )
     _log_to_stderr()
     open_queues = functools.partial(
         connect, ",".join(queues.rabbitmq_address), verify=queues.rabbitmq_verify, storage=_find_store(settings)
     )
-    run_in_loop(ScriptRunner(args.file, options, reload=args.reload).run(open_queues))
+    restarter = Restarter()
+    runner = ScriptRunner(args.file, options, reload=args.reload, state=restarter.inherited_state)
+    if (state := run_in_loop(runner.run(open_queues))) is not None:
+        restarter.restart(state)
     return exits.OK
 
 

@@ -56,7 +56,8 @@ from mtaq.storage.content.store import MessageStore
 EXPIRY_REASON = "The message could not be processed in time"
 
 _WORKERS_PER_RETRY = 4
-_MAX_RETRY_PAUSE_S = 60.0
+#: Three times the ``--timeout`` of new setups.
+_MAX_RETRY_PAUSE_S = 360.0
 #: After a crash, ``Isolation`` must see the redelivered messages first.
 _RETRY_START_DELAY_S = 1.0
 _EXTRA_RETRY_PREFETCH = 4
@@ -74,6 +75,8 @@ class ScriptOptions:
     Attributes:
         is_inbox: Whether *queue* holds mail to deliver, so that returning delivers it and expiry bounces it.
         min_prefetch: The number of messages that the consumer wants to hold at once.
+        delivers: Whether returning delivers mail although *queue* is not the inbox.
+        timeout_s: How long one call may take; ``None`` leaves that to the broker.
     """
 
     queue: str
@@ -83,6 +86,8 @@ class ScriptOptions:
     workers: int
     max_delivertime_s: float
     min_prefetch: int = 0
+    delivers: bool = False
+    timeout_s: float | None = None
 
 
 class RetryPlan(NamedTuple):
@@ -122,15 +127,17 @@ class ScriptConsumption(Consumption):
         store: MessageStore | None,
     ) -> None:
         max_prefetch = max(DEFAULT_PREFETCH + options.workers - 1, options.min_prefetch)
+        factory = functools.partial(ScriptMessage, is_delivered=options.is_inbox, delivers_mail=options.delivers)
         super().__init__(
             put, broker, queue, prefetch=None, max_prefetch=max_prefetch, tries=0,
             dead=options.dead, wait_s=60.0, retry_delays_s=(), forward=self._forward, store=store,
-            message_factory=functools.partial(ScriptMessage, is_delivered=options.is_inbox), outbox=options.outbox,
+            message_factory=factory, outbox=options.outbox,
         )  # fmt: skip
         self._queues = queues
         self._options = options
         self._publish_copy = forward
         self._retry_queues = RetryQueues(queue, queues.is_embedded)
+        self._retry_worker_count = math.ceil(options.workers / _WORKERS_PER_RETRY)
         self._has_retry_queues = False
         self._has_tried_to_declare = asyncio.Event()
         self._retry_consumer: Consumer | None = None
@@ -141,10 +148,15 @@ class ScriptConsumption(Consumption):
         self._declarations: dict[str, asyncio.Task[None]] = {}
         self._traceback_logged_at: dict[type[BaseException], float] = {}
 
-    async def start(self) -> None:
-        """Wait for the queue to exist, and then create and read its retry queues in the background."""
+    async def start(self, retry_pause_s: float = 0.0) -> None:
+        """Wait for the queue to exist. Then create its retry queues, and start the retries after *retry_pause_s*."""
         if await self._wait_for_queue():
-            self._retry_tasks.start(self._run_retries())
+            self._retry_tasks.start(self._run_retries(retry_pause_s))
+
+    def compute_retry_pause_s(self, duration_s: float) -> float:
+        """Return how long a worker leaves the retries alone after one has failed in *duration_s*."""
+        pause_ratio = self._retry_worker_count * _WORKERS_PER_RETRY / self._options.workers - 1
+        return min(duration_s * pause_ratio, _MAX_RETRY_PAUSE_S)
 
     def settle(self, result: HandlerResult) -> None:
         """Publish a message's copies or its retry in the background, and then acknowledge it."""
@@ -195,20 +207,20 @@ class ScriptConsumption(Consumption):
 
     # Retries that are due.
 
-    async def _run_retries(self) -> None:
+    async def _run_retries(self, pause_s: float) -> None:
         while not await self._declare_retry_queues():  # noqa: ASYNC110  # only the broker can tell
             await asyncio.sleep(_DECLARE_INTERVAL_S)
         await asyncio.sleep(_RETRY_START_DELAY_S)
-        count = math.ceil(self._options.workers / _WORKERS_PER_RETRY)
         self._retry_consumer = self._broker.consume(
             self._retry_queues.due_queue,
-            prefetch=count + _EXTRA_RETRY_PREFETCH,
+            prefetch=self._retry_worker_count + _EXTRA_RETRY_PREFETCH,
             on_message=lambda delivery: self._due_deliveries.put_nowait(self._retry_status.unacked.track(delivery)),
         )
         self._retry_status.is_consuming = True
         self._queues.report_on(self._retry_queues.due_queue, self._retry_status)
-        for _ in range(count):
-            self._retry_tasks.start(self._feed_retries(count * _WORKERS_PER_RETRY / self._options.workers - 1))
+        await asyncio.sleep(pause_s)
+        for _ in range(self._retry_worker_count):
+            self._retry_tasks.start(self._feed_retries())
 
     async def _declare_retry_queues(self) -> bool:
         try:
@@ -220,8 +232,8 @@ class ScriptConsumption(Consumption):
         self._has_tried_to_declare.set()
         return self._has_retry_queues
 
-    async def _feed_retries(self, pause_ratio: float) -> None:
-        """Pass due messages to the script one by one. After a failure, pause for *pause_ratio* times its duration."""
+    async def _feed_retries(self) -> None:
+        """Pass due messages to the script one by one, with a pause after each failure."""
         while True:
             delivery = self.unacked.track(await self._due_deliveries.get())
             delivery.queue = self._queue  # the IDs of its copies must not depend on where it waited
@@ -231,7 +243,7 @@ class ScriptConsumption(Consumption):
                 await asyncio.wait([finished], timeout=_POLL_INTERVAL_S)
             self._running_retries.pop(delivery, None)
             if finished.done():
-                await asyncio.sleep(min(finished.result() * pause_ratio, _MAX_RETRY_PAUSE_S))
+                await asyncio.sleep(self.compute_retry_pause_s(finished.result()))
 
     # Failures.
 

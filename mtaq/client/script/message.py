@@ -14,28 +14,38 @@ from mtaq.client.forwarding import Publication
 from mtaq.client.mail import build_outbox_messages
 from mtaq.client.message import FailureHandler, Message, _CompletedAwaitable
 from mtaq.model.identity import RANDOM_BYTES
-from mtaq.model.queue_message import QueueDelivery
+from mtaq.model.queue_message import RESULT_TYPE, QueueDelivery
 from mtaq.model.times import utc_now
+
+#: What returning does on a queue other than the inbox.
+REMOVAL_NOTICE = "deletes the message without delivering it (add --deliver if the script is a filter)"
 
 
 class ScriptMessage(Message):
     """The ``Message`` that ``handle`` receives under ``mtaq script``. Nothing is published before ``handle`` returns.
 
-    Returning acknowledges the message and, if it came from the inbox, delivers it. An exception retries it. ``with``,
-    ``Message.ack`` and ``Message.requeue`` therefore raise ``RuntimeError``.
+    Returning acknowledges the message and, on the inbox or with ``--deliver``, delivers it. An exception retries it.
+    ``with``, ``Message.ack`` and ``Message.requeue`` therefore raise ``RuntimeError``.
 
     Args:
         is_delivered: Whether returning delivers the message. Otherwise it is only acknowledged.
+        delivers_mail: Whether returning also delivers it if it is not a result.
     """
 
     is_strict = True
     _in_with_block = True
 
     def __init__(
-        self, consumed: QueueDelivery, properties: dict[str, Any], failed: FailureHandler, *, is_delivered: bool
+        self,
+        consumed: QueueDelivery,
+        properties: dict[str, Any],
+        failed: FailureHandler,
+        *,
+        is_delivered: bool,
+        delivers_mail: bool = False,
     ) -> None:
         super().__init__(consumed, properties, failed)
-        self._is_delivered = is_delivered
+        self._is_delivered = is_delivered or (delivers_mail and consumed.type != RESULT_TYPE)
         self._new_mail: list[Publication] = []
 
     def forward(

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from mtaq.client.forwarding import Publication
 from mtaq.client.loop_calls import LoopCaller
+from mtaq.client.script.calls import Call
 from mtaq.client.script.loading import Handler, is_async
 from mtaq.client.script.message import ScriptMessage, finish_message
 
@@ -40,7 +41,7 @@ class ScriptWorkers:
     Args:
         count: How many messages are handled at once.
         is_wanted: Asked in a worker just before it handles a message.
-        on_result: Called in the event loop, once for each submitted message.
+        on_result: Called in the event loop, once for each submitted message whose call is not abandoned.
     """
 
     def __init__(
@@ -50,7 +51,8 @@ class ScriptWorkers:
         self._is_wanted = is_wanted
         self._on_result = on_result
         self._result_caller = LoopCaller(asyncio.get_running_loop())
-        self._put: Callable[[ScriptMessage | None], None] = lambda _: None
+        self._put: Callable[[Call | None], None] = lambda _: None
+        self._replace_worker: Callable[[Call], None] = lambda _: None
 
     async def start(self, load: Callable[[], Handler]) -> None:
         """Call *load* in the first thread, and start the workers. Raises the exceptions of *load*."""
@@ -59,9 +61,10 @@ class ScriptWorkers:
         _start_thread(lambda: self._run(load, started))
         await asyncio.wrap_future(started)
 
-    def submit(self, message: ScriptMessage) -> None:
+    def submit(self, message: ScriptMessage) -> Call:
         """Pass *message* to the next free worker."""
-        self._put(message)
+        self._put(call := Call(message, self._replace_worker))
+        return call
 
     def close(self) -> None:
         """End the workers once they have handled the submitted messages."""
@@ -81,45 +84,69 @@ class ScriptWorkers:
             work()
 
     def _prepare_threads(self, handler: Handler) -> Callable[[], None]:
-        messages: queue.SimpleQueue[ScriptMessage | None] = queue.SimpleQueue()
-        self._put = messages.put
+        calls: queue.SimpleQueue[Call | None] = queue.SimpleQueue()
 
         def work() -> None:
-            while (message := messages.get()) is not None:
-                self._report(
-                    call_handler(handler, message) if self._is_wanted(message) else HandlerResult(message, None)
-                )
-                del message  # it may be large, and the next one may be hours away
+            while (call := calls.get()) is not None:
+                result = HandlerResult(call.message, None)
+                if self._is_wanted(call.message):
+                    call.start()
+                    result = call_handler(handler, call.message)
+                if not self._report(call, result):
+                    return
+                del call, result  # the message may be large, and the next one may be hours away
 
+        self._put, self._replace_worker = calls.put, lambda _: _start_thread(work)
         for _ in range(self._count - 1):
             _start_thread(work)
         return work
 
     def _prepare_tasks(self, handler: Handler, loop: asyncio.AbstractEventLoop) -> Callable[[], None]:
-        messages: asyncio.Queue[ScriptMessage | None] = asyncio.Queue()
-        caller = LoopCaller(loop)
-        self._put = lambda message: caller.call(messages.put_nowait, message)
+        calls: asyncio.Queue[Call | None] = asyncio.Queue()
+        caller, tasks = LoopCaller(loop), set[asyncio.Task[None]]()
 
         async def work() -> None:
-            while (message := await messages.get()) is not None:
-                is_wanted = self._is_wanted(message)
-                self._report(await call_async_handler(handler, message) if is_wanted else HandlerResult(message, None))
-                del message
+            while (call := await calls.get()) is not None:
+                result = HandlerResult(call.message, None)
+                if self._is_wanted(call.message):
+                    call.start(asyncio.current_task())
+                    result = await call_async_handler(handler, call.message)
+                if not self._report(call, result):
+                    start_task()
+                    return
+                del call, result
+
+        def start_task() -> None:
+            tasks.add(task := loop.create_task(work()))
+            task.add_done_callback(tasks.discard)
+
+        def cancel(call: Call) -> None:
+            assert call.task is not None
+            caller.call(call.task.cancel)
+
+        async def wait_for_tasks() -> None:
+            while tasks:
+                await asyncio.wait(tasks)
 
         def run() -> None:
             asyncio.set_event_loop(loop)
-            workers = asyncio.gather(*(work() for _ in range(self._count)))
+            for _ in range(self._count):
+                start_task()
+            workers = loop.create_task(wait_for_tasks())
             while not workers.done():
                 with contextlib.suppress(SystemExit, KeyboardInterrupt):  # from a task that the script started
                     loop.run_until_complete(workers)
 
+        self._put, self._replace_worker = lambda call: caller.call(calls.put_nowait, call), cancel
         return run
 
-    def _report(self, result: HandlerResult) -> None:
-        try:
+    def _report(self, call: Call, result: HandlerResult) -> bool:
+        """Pass *result* to the event loop. Drop it and return false if the call has been abandoned."""
+        if not call.finish():
+            return False
+        with contextlib.suppress(RuntimeError):  # the runner has given up waiting, and returned the message
             self._result_caller.call(self._on_result, result)
-        except RuntimeError:  # the runner has given up waiting, and returned the message
-            return
+        return True
 
 
 def call_handler(handler: Handler, message: ScriptMessage) -> HandlerResult:
@@ -137,7 +164,7 @@ async def call_async_handler(handler: Handler, message: ScriptMessage) -> Handle
     started_at = time.monotonic()
     try:
         publications = finish_message(message, await handler(message))
-    except BaseException as error:  # as above; mtaq never cancels a handler, so a cancellation is the script's own
+    except BaseException as error:  # as above; a cancellation is the script's own, or follows a timeout
         return HandlerResult(message, error, time.monotonic() - started_at)
     return HandlerResult(message, publications, time.monotonic() - started_at)
 
