@@ -42,7 +42,7 @@ class Restarter:
         self._environment = dict(os.environ)
         self._directory = os.curdir
         with contextlib.suppress(OSError):  # it has been deleted
-            self._directory = os.getcwd()  # noqa: PTH109
+            self._directory = os.getcwd()
 
     def restart(self, state: RestartState) -> NoReturn:
         """Run the same command again under the same process ID, so that no service manager is needed."""
