@@ -8,12 +8,14 @@ import hashlib
 import itertools
 import json
 import sys
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 
 from mtaq.cli.terminal import print_error
 from mtaq.client.message import Message
 from mtaq.client.script.loading import format_traceback, load_handler
+from mtaq.client.script.message import REMOVAL_NOTICE
 from mtaq.client.testing import HandledMessage, PublishedMessage, iter_handled_messages, make_messages
 from mtaq.model.codec import CONTENT_PROPERTIES
 from mtaq.model.masking import mask_properties
@@ -50,9 +52,14 @@ def try_script(args: argparse.Namespace) -> int:
         problem = str(error).replace("the 'recipient' argument", "--to ADDRESS")
         return print_error("script", _escape(f"{args.mail}: {problem}"), exits.DATA)
     status, first_recipients = exits.OK, dict[tuple[str, ...], str]()
-    for handled in iter_handled_messages(lambda: load_handler(args.file), messages, queue=args.queue or "inbox"):
+    results = iter_handled_messages(
+        lambda: load_handler(args.file), messages, queue=args.queue or "inbox", deliver=args.deliver
+    )
+    for handled, warning_texts in _collect_warnings(results):
         recipient, details = handled.original.recipient, tuple(_describe_details(handled))
         print(_escape(f"{recipient}: {_describe_outcome(handled)}"))
+        for text in warning_texts:
+            print(f"  warning: {_escape(text)}")
         if len(details) > 2 and first_recipients.setdefault(details, recipient) != recipient:
             details = (f"the same as for {first_recipients[details]}",)
         for line in details:
@@ -60,6 +67,15 @@ def try_script(args: argparse.Namespace) -> int:
         if handled.error is not None:
             status = exits.FAILURE
     return status
+
+
+def _collect_warnings(results: Iterator[HandledMessage]) -> Iterator[tuple[HandledMessage, list[str]]]:
+    """Yield each result with the distinct warnings of its call."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", UserWarning, append=True)
+        for handled in results:
+            yield handled, list(dict.fromkeys(str(each.message) for each in caught))
+            caught.clear()
 
 
 def _describe_outcome(handled: HandledMessage) -> str:
@@ -71,9 +87,17 @@ def _describe_details(handled: HandledMessage) -> Iterator[str]:
         if handled.outcome == "retry":
             yield from format_traceback(handled.error).split("\n")
         return
+    if handled.outcome == "dead-letter":
+        return
+    if handled.outcome == "acknowledge":
+        yield f"returning {REMOVAL_NOTICE}"
     original = handled.original
     yield from (f"note: {note}" for note in handled.message.notes)
-    if handled.outcome in ("deliver", "hold"):
+    if len(handled.held) > 1:
+        for copy in handled.held:
+            yield f"held copy for {copy.recipient}"
+            yield from (f"  {line}" for line in _diff(original, copy))
+    elif handled.outcome in ("deliver", "hold"):
         yield from list(_diff(original, handled.message)) or ["no changes"]
     for published in handled.published:
         if published.delay:

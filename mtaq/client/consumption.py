@@ -24,19 +24,16 @@ import orjson
 from mtaq.broker import Broker
 from mtaq.client.forwarding import ForwardWindow, Publication
 from mtaq.client.isolation import Isolation, release_on_sigterm
-from mtaq.client.message import FailureHandler, Message
+from mtaq.client.message import FailureHandler, Message, build_dead_letter, copy_original
 from mtaq.client.prefetch import DEFAULT_PREFETCH, PrefetchBuffer
 from mtaq.client.renamed import renamed_arguments
 from mtaq.client.unacked import TrackedDelivery, UnackedMessages
 from mtaq.model.amqp_headers import (
-    DEAD_QUEUE_HEADER,
-    DEAD_REASON_HEADER,
     DUE_HEADER,
     REDELIVERED_HEADER,
     SCRIPT_ERROR,
     SCRIPT_WAIT,
     TRIES_HEADER,
-    Headers,
 )
 from mtaq.model.errors import (
     AccessRefused,
@@ -46,7 +43,7 @@ from mtaq.model.errors import (
     TooLarge,
     TopologyMismatch,
 )
-from mtaq.model.queue_message import OUTBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
+from mtaq.model.queue_message import QueueDelivery, QueueMessage, QueueSpec
 from mtaq.storage.content.store import MessageStore
 
 #: Delay after a broker outage, and between checks for a missing queue.
@@ -216,7 +213,7 @@ class Consumption:
         if was_held:
             message = Message(delivery, {}, self.handle_failure)
             headers = SCRIPT_WAIT.keep_headers(delivery.headers)
-            await self._settle(message, self._publish(self._queue, _copy_original(message, headers)))
+            await self._settle(message, self._publish(self._queue, copy_original(message, headers)))
         else:
             self._held_deliveries[id(delivery)] = delivery
             asyncio.get_running_loop().call_later(min(remaining_s, _MAX_HOLD_S), self._release_held, delivery)
@@ -298,7 +295,12 @@ class Consumption:
     def _build_message(self, delivery: QueueDelivery, properties: dict[str, Any]) -> Message:
         message = self._message_factory(delivery, properties, self.handle_failure)
         # This bypasses the slow check that catches a script's mistaken assignments.
-        vars(message).update(store=self._store, outbox=self._outbox, on_forward=self._forward_window.submit)
+        vars(message).update(
+            store=self._store,
+            outbox=self._outbox,
+            on_forward=self._forward_window.submit,
+            _dead_letter_queue=self._dead_letter_queue,
+        )
         return message
 
     def copy_for_retry(self, message: Message) -> Message:
@@ -355,6 +357,7 @@ class Consumption:
     async def _settle(self, message: Message, publish: Awaitable[None]) -> None:
         """Acknowledge a message once its retry or dead-letter copy is published; requeue it if publishing fails."""
         message.cancel_forwards()
+        message._unread_reason = ""  # or acknowledging it would publish a dead letter too
         try:
             await publish
         except BrokerUnavailable as error:
@@ -375,31 +378,16 @@ class Consumption:
         headers |= TRIES_HEADER.write(failure_count) | REDELIVERED_HEADER.write()
         if delay_s := self._retry_delay_s(failure_count):
             headers |= DUE_HEADER.write(int((time.time() + delay_s) * 1000))
-        await self._publish(self._queue, _copy_original(message, headers))
+        await self._publish(self._queue, copy_original(message, headers))
 
     def _retry_delay_s(self, failure_count: int) -> float:
         delays_s = self._retry_delays_s
         return delays_s[min(failure_count, len(delays_s)) - 1] if delays_s else 0.0
 
     async def _publish_dead_letter(self, message: Message, reason: str) -> None:
-        headers = SCRIPT_ERROR.keep_headers(message.consumed.headers)
-        headers |= DEAD_REASON_HEADER.write(reason[:1000]) | DEAD_QUEUE_HEADER.write(self._queue)
-        await self._publish(self._dead_letter_queue, _copy_original(message, headers))
+        await self._publish(self._dead_letter_queue, build_dead_letter(message, reason))
 
     # Former names.
     afresh = copy_for_retry
     refuse = dead_letter
     failed = handle_failure
-
-
-def _copy_original(message: Message, headers: Headers) -> QueueMessage:
-    """Copy the message as it was received, with the same identity and without the script's changes."""
-    delivery = message.consumed
-    return QueueMessage(
-        body=delivery.body,
-        type=delivery.type or OUTBOX_TYPE,
-        correlation_id=delivery.correlation_id,
-        publish_id=message.amqp_id,
-        priority=delivery.priority,
-        headers=headers,
-    )

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 #: Edited content that is smaller stays in the JSON, where it costs less than a stored object.
 _MIN_STORED_BYTES = 8 << 10
 _HEADER_SUMMARY_NAMES = ("from", "to", "cc", "subject", "date", "message-id", "headers")
+_CONTENT_NAMES = frozenset((*CONTENT_PROPERTIES, *STORED_PROPERTIES, "extracted", "size"))
 
 _log = logging.getLogger("mtaq.client")
 
@@ -43,6 +44,8 @@ class MessageContent(MutableMapping[str, Any]):
     store: MessageStore | None = None
 
     _json: dict[str, Any]
+    #: The properties that the script has assigned since it last read or published the mail; ``mime`` is any content.
+    _unused_edits: set[str]
     _editor: BodyEditor | None = None
     _editor_source: list[Any] | None = None  # the content properties that the editor matches
     _true_extracted: dict[str, Any] | None = None  # ``extracted`` without any changes that the script makes to it
@@ -67,6 +70,7 @@ class MessageContent(MutableMapping[str, Any]):
         properties = self._properties
         if name == "extracted":
             self._remember_extracted()
+        self._record_read(name)
         return properties[name]
 
     def __setitem__(self, name: str, value: Any) -> None:
@@ -74,6 +78,7 @@ class MessageContent(MutableMapping[str, Any]):
         if name == "extracted":
             self._remember_extracted()
         properties[name] = value
+        self._record_edit(name)
 
     def __delitem__(self, name: str) -> None:
         del self._properties[name]
@@ -85,6 +90,15 @@ class MessageContent(MutableMapping[str, Any]):
         return len(self._properties)
 
     # Reading.
+
+    def _record_read(self, name: str = "mime") -> None:
+        """Record a read of the property *name*. Merely logging an ID or an address does not use the edits."""
+        if name in self._unused_edits or name in _CONTENT_NAMES:
+            self._unused_edits.clear()
+
+    def _record_edit(self, name: str = "mime") -> None:
+        """Record an edit, even one that changed nothing in this mail. Call it last, because edits also read."""
+        self._unused_edits.add(name)
 
     def blocks(self) -> Iterator[bytes]:
         """Yield the raw content in chunks, so that a large message in the store is never in memory as a whole.
@@ -118,6 +132,7 @@ class MessageContent(MutableMapping[str, Any]):
 
     def _get_stored_content(self) -> tuple[bytes, MessageStore, StoredKey] | None:
         """Return the headers, store and key of stored content, or ``None`` if the content is inline."""
+        self._record_read()
         properties = self._properties
         if not is_stored(properties):
             return None
@@ -134,6 +149,7 @@ class MessageContent(MutableMapping[str, Any]):
 
     def _read_header(self) -> bytes:
         """Return the headers, possibly followed by the body, without reading the message store if possible."""
+        self._record_read()
         if self._editor is not None and self._editor.is_changed:
             return self._editor.root.header
         header = get_stored_header(self._json) if is_stored(self._json) else None
@@ -142,6 +158,7 @@ class MessageContent(MutableMapping[str, Any]):
     def _get_editor(self) -> BodyEditor:
         from mtaq.protocols.mime.editor import BodyEditor  # slow to import, and many scripts never read the body
 
+        self._record_read()
         if self._editor is None or self._editor_source != self._get_content_values():
             self._editor, self._editor_source = BodyEditor(b"".join(self.blocks())), self._get_content_values()
         return self._editor

@@ -105,6 +105,7 @@ class EditableMessage(MessageContent):
         Raises:
             ValueError: The assigned address is invalid.
         """
+        self._record_read("envelope")
         return str(self._json.get("envelope") or "")
 
     @envelope.setter
@@ -118,6 +119,7 @@ class EditableMessage(MessageContent):
         Raises:
             ValueError: The assigned value is not one valid address.
         """
+        self._record_read("recipient")
         return str(self._json.get("recipient") or "")
 
     @recipient.setter
@@ -125,6 +127,7 @@ class EditableMessage(MessageContent):
         self._set_address("recipient", address)
 
     def _set_address(self, name: str, text: str) -> None:
+        self._record_edit(name)
         if _check_text(name, text) == self._json.get(name):
             return
         address = coerce_address(text) if text.strip().isprintable() else text
@@ -154,6 +157,7 @@ class EditableMessage(MessageContent):
             del HeaderView(self)["Subject"]
         elif _check_text("subject", text) != next(iter(HeaderView(self)._peek("Subject")), ""):
             HeaderView(self)["Subject"] = text
+        self._record_edit()
 
     # The body.
 
@@ -196,6 +200,7 @@ class EditableMessage(MessageContent):
         self._replace_content(content)
         if self.is_strict:  # other scripts may expect the original values
             self._refresh_extracted(bytes(content), has_new_body=True)
+        self._record_edit()
 
     def email(self) -> EmailMessage:
         """Parse a copy of the content. To apply changes, assign ``message.content = parsed.as_bytes()``.
@@ -222,6 +227,7 @@ class EditableMessage(MessageContent):
         if self._get_banner_guard().set_text(editor, _check_text("text", text)):
             self._is_text_assigned = True
             self._note_signature(is_protected)
+        self._record_edit()
 
     @property
     def html(self) -> str:
@@ -242,6 +248,7 @@ class EditableMessage(MessageContent):
         if self._get_banner_guard().set_html(editor, _check_text("html", markup)):
             self._get_inline_images().update(editor)
             self._note_signature(is_protected)
+        self._record_edit()
 
     @property
     def reply_text(self) -> str:
@@ -275,6 +282,7 @@ class EditableMessage(MessageContent):
                 self.add_note(TNEF_NOTE)
         if html:
             self._get_inline_images().update(editor, html)
+        self._record_edit()
         return is_added
 
     # The attachments.
@@ -303,6 +311,7 @@ class EditableMessage(MessageContent):
         is_signed = editor.is_signed(file)
         editor.remove(file, note)
         self._note_signature(is_signed)
+        self._record_edit()
 
     def attach(
         self, filename: str, content: bytes | str, content_type: str | None = None, *, content_id: str | None = None
@@ -334,6 +343,7 @@ class EditableMessage(MessageContent):
             self._get_inline_images().attach(self._get_editor(), filename, content_type, bytes(content), content_id)
         else:
             self._get_editor().attach(filename, content_type, bytes(content), content_id or "")
+        self._record_edit()
 
     def _note_signature(self, is_protected: bool) -> None:
         if is_protected:

@@ -83,11 +83,13 @@ class HeaderView(MutableMapping[str, str]):
         if self._peek(name) != [text]:
             self._edit(name, {"replace": {name: value}})
             self._cancel_json_edits(name)
+        self._message._record_edit()
 
     def __delitem__(self, name: str) -> None:
         if name in self:
             self._edit(name, {"remove": name})
             self._cancel_json_edits(name)
+        self._message._record_edit()
 
     def add(self, name: str, text: str) -> None:
         """Add the header *name* with the value *text* above the others, and keep any that have the same name."""
@@ -97,6 +99,7 @@ class HeaderView(MutableMapping[str, str]):
             self._edit(name, {"remove": name, "append": {name: values}})
             self._cancel_json_edits(name)
         self._edit(name, {"prepend": {name: value}})
+        self._message._record_edit()
 
     def _encode(self, name: str, text: str) -> str:
         if not isinstance(name, str) or not isinstance(text, str):

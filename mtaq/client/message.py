@@ -6,6 +6,7 @@ Reading and editing the mail is in ``mtaq.client.editing``, and failure handling
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
@@ -13,17 +14,24 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Any, Self
 
-from mtaq.client.decisions import build_bcc_copy, build_decided_copy
+import orjson
+
+from mtaq.client.decisions import build_bcc_copy, build_decided_copy, hold_forward
 from mtaq.client.editing import EditableMessage, overridable_property
 from mtaq.client.encoding import correlation_id, encode_json, resolve_priority, to_seconds
 from mtaq.client.forwarding import Publication
+from mtaq.client.mistakes import check_cancelled_forwards, check_destination, check_late_edits
 from mtaq.model.amqp_headers import (
+    DEAD_QUEUE_HEADER,
+    DEAD_REASON_HEADER,
     FORWARD,
     ORIGIN_HEADER,
     REDELIVERED_HEADER,
     REPLACED_KEY_HEADER,
+    SCRIPT_ERROR,
     SCRIPT_HEADER,
     TRIES_HEADER,
+    Headers,
 )
 from mtaq.model.codec import is_stored
 from mtaq.model.coercion import coerce_address
@@ -55,9 +63,12 @@ from mtaq.model.script_decision import (
     to_single_line,
 )
 from mtaq.model.stored_key import is_mtaq_key
+from mtaq.model.times import utc_now
 from mtaq.protocols.smtp.grammar import parse_mailbox
 
 _UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
+
+_log = logging.getLogger("mtaq.client")
 
 #: Called with the exception raised in a message's block; returns whether to suppress it.
 FailureHandler = Callable[["Message", Exception], Awaitable[bool]]
@@ -99,6 +110,8 @@ class Message(EditableMessage):
     _decision: ScriptDecision | None = None
     _bcc_addresses: tuple[str, ...] = ()
     _are_decisions_encoded = False
+    _dead_letter_queue = "dead"
+    _notice_count = 0  # see ``mtaq.client.notices``
 
     def __init__(self, consumed: QueueDelivery, properties: dict[str, Any], failed: FailureHandler) -> None:
         self.consumed = consumed
@@ -106,6 +119,7 @@ class Message(EditableMessage):
         self.amqp_id = self.origin or str(uuid.uuid4())
         vars(self).update(
             _json=properties,
+            _unused_edits=set(),
             _identity=identify(self.amqp_id, consumed.body, properties),  # before the script changes anything
             _received_mail=snapshot_mail(properties),
             _original_key=properties.get("key"),
@@ -185,7 +199,7 @@ class Message(EditableMessage):
 
         The loop does not wait for the confirm: the original is acknowledged when the confirm arrives, and redelivered
         if the publish fails. Call it several times for several copies. In async code, ``await`` is optional. A copy for
-        the outbox is left out if the block calls ``reject``, ``discard`` or ``hold``.
+        the outbox is left out if the block calls ``reject`` or ``discard``, and is held if it calls ``hold``.
 
         Args:
             queue: The destination queue, which must exist; see ``Queues.declare``.
@@ -200,14 +214,16 @@ class Message(EditableMessage):
             raise RuntimeError("call forward() inside `with message:` or `with batch:`, and before ack() or requeue()")
         if not isinstance(queue, str):
             raise TypeError(f"forward() takes the name of a queue, not {type(queue).__name__}")
+        if queue != self.outbox:
+            check_destination(queue, to_seconds(delay))
         self._pending_forwards.append(Publication(queue, self.encode(queue, priority), to_seconds(delay)))
         return _CompletedAwaitable()
 
     def reject(self, reason: str, *, status: str = DEFAULT_STATUS) -> None:
         """Fail this copy instead of delivering it.
 
-        Like ``discard`` and ``hold``, this takes effect when the message is acknowledged, and replaces every
-        ``forward`` to the outbox. Only the first of these decisions counts.
+        Like ``discard``, this takes effect when the message is acknowledged, and replaces every ``forward`` to the
+        outbox. Only the first call to ``reject``, ``discard`` or ``hold`` counts.
 
         Args:
             reason: The text for the bounce, the result and the trace. It is cut to one line of 500 characters.
@@ -225,8 +241,8 @@ class Message(EditableMessage):
     def hold(self, reason: str) -> None:
         """Keep this copy, with the script's changes, until an operator releases or rejects it.
 
-        ``mtaq release --list`` and the console show *reason*. A released copy goes straight to the outbox. See also
-        ``reject``.
+        ``mtaq release --list`` and the console show *reason*. A released copy goes straight to the outbox. Each copy
+        that the script forwards to the outbox is held too.
         """
         self._decide("hold", reason)
 
@@ -288,25 +304,72 @@ class Message(EditableMessage):
         """Return whether a decision keeps this message from being published to *queue*."""
         return self._decision is not None and (queue == self.outbox or is_outbox_subqueue(queue, self.outbox))
 
+    def _withhold(self, queue: str, delay_s: float, priority: int | None) -> bool:
+        """Turn a ``publish`` into a forward if the end of the block must decide about it; return whether it did."""
+        if not (self.is_withheld_from(queue) or (self._unread_reason and not self._is_settled)):
+            return False
+        self._pending_forwards.append(Publication(queue, self.encode(queue, priority), delay_s))
+        return True
+
     def encode_decisions(self) -> None:
         """Turn the decision and the Bcc addresses into forwards. Called when the block ends.
 
         Raises:
             TypeError: A property cannot be serialized as JSON.
         """
-        if self._is_settled or self._are_decisions_encoded or not (self._decision or self._bcc_addresses):
+        if self._is_settled or self._are_decisions_encoded:
             return
-        self._review_edits()
-        copies = [build_bcc_copy(self._properties, address) for address in self._bcc_addresses]
-        # Discarding a result must not add a step to the trace of the message that it reports on.
-        if self._decision and not (self._decision.action == "discard" and self.consumed.type == RESULT_TYPE):
-            copies.append(build_decided_copy(self._properties, self._decision))
-        # These go first, so that nothing is forwarded if the outbox has another name.
-        self._pending_forwards = [
-            *(Publication(self.outbox, self._encode(copy, self.outbox, None)) for copy in copies),
-            *(forward for forward in self._pending_forwards if not self.is_withheld_from(forward.queue)),
-        ]
+        forwards = self._pending_forwards
+        if self._unread_reason and not self._is_only_rejected():
+            _log.error("%r: dead-lettering it. %s", self, self._unread_reason)
+            self._pending_forwards = [
+                Publication(self._dead_letter_queue, build_dead_letter(self, self._unread_reason))
+            ]
+        elif self._decision or self._bcc_addresses:
+            withheld = [forward for forward in forwards if self.is_withheld_from(forward.queue)]
+            # One forward and a Bcc copy or a hold may well be meant to differ.
+            if len(forwards) > 1 and (not self._decision or (self._decision.action == "hold" and len(withheld) > 1)):
+                self._check_late_edits()
+            self._review_edits()
+            copies = [build_bcc_copy(self._properties, address) for address in self._bcc_addresses]
+            # These go first, so that nothing is forwarded if the outbox has another name.
+            self._pending_forwards = [
+                *(Publication(self.outbox, self._encode(copy, self.outbox, None)) for copy in copies),
+                *(self._encode_decision(self._decision, withheld) if self._decision else ()),
+                *(forward for forward in forwards if not self.is_withheld_from(forward.queue)),
+            ]
+        else:
+            self._check_late_edits()
+            return
         self._are_decisions_encoded = True
+
+    def _is_only_rejected(self) -> bool:
+        """Return whether the message is rejected, and no copy of it goes anywhere."""
+        if self._decision is None or self._decision.action != "reject" or self._bcc_addresses:
+            return False
+        return all(self.is_withheld_from(forward.queue) for forward in self._pending_forwards)
+
+    def _check_late_edits(self) -> None:
+        if self._unused_edits and self._pending_forwards:
+            last_body = self._pending_forwards[-1].queue_message.body
+            check_late_edits(self._unused_edits, self._properties, last_body, self.consumed.body)
+
+    def _encode_decision(self, decision: ScriptDecision, withheld: list[Publication]) -> list[Publication]:
+        """Return the copies that carry out *decision*, in place of the *withheld* forwards to the outbox."""
+        check_cancelled_forwards(decision.action, len(withheld))
+        if decision.action == "discard" and self.consumed.type == RESULT_TYPE:
+            return []  # or it would add a step to the trace of the message that the result reports on
+        properties, held = self._properties, withheld if decision.action == "hold" else []
+        recipients = [orjson.loads(forward.queue_message.body).get("recipient") for forward in held]
+        if recipients == [properties.get("recipient")]:  # a single copy also gets the edits after its forward
+            held = [
+                held[0]._replace(queue_message=self._encode(properties, self.outbox, held[0].queue_message.priority))
+            ]
+        copies = [hold_forward(forward, decision, utc_now()) for forward in held]
+        if properties.get("recipient") not in recipients:
+            decided_copy = build_decided_copy(properties, decision)
+            copies.append(Publication(self.outbox, self._encode(decided_copy, self.outbox, None)))
+        return copies
 
     def ack(self) -> None:
         """Acknowledge the message, removing it from the queue. The end of a ``with`` block does this for you.
@@ -344,6 +407,7 @@ class Message(EditableMessage):
         """Encode a copy of this message for *queue*, keeping its trace context, priority and identity."""
         if queue == self.outbox or self.is_strict:  # another queue's consumer may want a changed ``extracted``
             self._review_edits()
+        self._unused_edits.clear()
         return self._encode(self._properties, queue, priority)
 
     def _encode(self, properties: Mapping[str, Any], queue: str, priority: int | None) -> QueueMessage:
@@ -439,3 +503,23 @@ class Message(EditableMessage):
     @was_handed_out.setter
     def was_handed_out(self, value: bool) -> None:
         self.was_processed = value
+
+
+def copy_original(message: Message, headers: Headers) -> QueueMessage:
+    """Copy the message as it was received, with the same identity and without the script's changes."""
+    delivery = message.consumed
+    return QueueMessage(
+        body=delivery.body,
+        type=delivery.type or OUTBOX_TYPE,
+        correlation_id=delivery.correlation_id,
+        publish_id=message.amqp_id,
+        priority=delivery.priority,
+        headers=headers,
+    )
+
+
+def build_dead_letter(message: Message, reason: str) -> QueueMessage:
+    """Copy the original for the dead-letter queue, from where ``mtaq requeue`` returns it to the script."""
+    headers = SCRIPT_ERROR.keep_headers(message.consumed.headers)
+    headers |= DEAD_REASON_HEADER.write(reason[:1000]) | DEAD_QUEUE_HEADER.write(message.queue)
+    return copy_original(message, headers)

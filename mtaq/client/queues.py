@@ -26,11 +26,12 @@ from mtaq.client.environment import find_store_beside, storage_from_environment
 from mtaq.client.forwarding import Publication
 from mtaq.client.mail import build_outbox_messages
 from mtaq.client.message import Message
+from mtaq.client.notices import number_notices
 from mtaq.client.prefetch import DEFAULT_PREFETCH
 from mtaq.client.registration import QueueRegistrar
 from mtaq.client.renamed import renamed_arguments
 from mtaq.client.reporter import ReportedConsumer, StatusReporter
-from mtaq.client.results import DeliveryResult
+from mtaq.client.results import CURRENT_RESULT, DeliveryResult
 from mtaq.config.storage import parse_storage_address
 from mtaq.model.amqp_headers import REDELIVERED_HEADER
 from mtaq.model.errors import BadMessage, ConfigError, TopologyMismatch
@@ -321,7 +322,7 @@ class Queues:
             StoreUnavailable: The content could not be written to the message store.
         """
         if isinstance(message, Message):
-            if message.is_withheld_from(queue):
+            if message._withhold(queue, to_seconds(delay), priority):
                 return
             queue_message = message.encode(queue, priority)
         else:
@@ -379,6 +380,8 @@ class Queues:
                 offloaded_message | {name: queued_message[name] for name in ("recipient", "message-id")}
                 for queued_message in messages
             ]
+        if (result := CURRENT_RESULT.get()) is not None and not result.is_settled:
+            number_notices(result, messages)
         if outbox != "outbox":  # it may be a script's queue
             transaction = {TRANSACTION_PROPERTY: messages[0]["message-id"].rpartition(".")[0]}
             messages = [item | transaction | {FIRST_PROPERTY: item is messages[0]} for item in messages]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime
 from types import TracebackType
@@ -15,6 +16,9 @@ from mtaq.model.known_properties import KNOWN_PROPERTIES
 from mtaq.model.times import parse_time
 
 State = Literal["delivered", "deferred", "failed"]
+
+#: The message of the result whose ``with`` block this thread or task entered last; see ``mtaq.client.notices``.
+CURRENT_RESULT: ContextVar[Message | None] = ContextVar("current_result", default=None)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,6 +89,7 @@ class DeliveryResult:
 
     async def __aenter__(self) -> Self:
         self.message.enter_block()
+        CURRENT_RESULT.set(self.message)
         return self
 
     async def __aexit__(

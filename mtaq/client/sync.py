@@ -204,6 +204,7 @@ class DeliveryResult(async_results.DeliveryResult):
 
     def __enter__(self) -> Self:
         self.message.enter_block()
+        async_results.CURRENT_RESULT.set(self.message)
         return self
 
     def __exit__(

@@ -33,7 +33,7 @@ from mtaq.client.mail import find_sender
 from mtaq.client.message import Message
 from mtaq.client.script.failures import describe_exception
 from mtaq.client.script.loading import Handler, check_handler, is_async
-from mtaq.client.script.message import ScriptMessage
+from mtaq.client.script.message import ScriptMessage, is_unreadable
 from mtaq.client.script.workers import HandlerResult, call_async_handler, call_handler
 from mtaq.client.unacked import TrackedDelivery
 from mtaq.config import DeliverOptions
@@ -46,8 +46,8 @@ from mtaq.model.codec import CONTENT_PROPERTIES, encode_content
 from mtaq.model.errors import BadMessage, UnconfirmedPublish
 from mtaq.model.queue_message import INBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from mtaq.model.script_decision import DECISION_PROPERTY
-from mtaq.model.times import utc_now
-from mtaq.protocols.mime.recipients import parse_mailboxes
+from mtaq.model.times import format_time, utc_now
+from mtaq.protocols.mime.recipients import extract_recipients, parse_mailboxes
 from mtaq.protocols.smtp.grammar import parse_mailbox
 from mtaq.receive.offline import clean_saved_message, find_addresses, receive_offline
 from mtaq.storage.journal.claimed import read_delivery
@@ -82,6 +82,8 @@ def make_messages(source: MailSource, *, recipients: Iterable[str] | None = None
 def make_message(source: MessageSource, **properties: Any) -> Message:
     """Like ``make_messages``, but return only the first recipient's message, and add no headers to the content.
 
+    It also accepts an email that the SMTP server would reject, which then has only the basic properties.
+
     Args:
         source: The path of an ``.eml`` file, its content as bytes, or a dict of JSON properties.
         properties: Properties to add or replace, with ``_`` for ``-``.
@@ -95,7 +97,17 @@ def _make_unchanged_messages(source: MessageSource, overrides: Mapping[str, Any]
     content = _read_mail(source)
     name, text = encode_content(content)
     has_content = any(key in overrides for key in (*CONTENT_PROPERTIES, "key"))
-    return _receive(content, None, overrides if has_content else {name: text, **overrides})
+    properties = overrides if has_content else {name: text, **overrides}
+    try:
+        return _receive(content, None, properties)
+    except ValueError:  # the SMTP server would reject it, but another program could queue it
+        recipient = overrides.get("recipient") or next(iter(extract_recipients(content)), None)
+        if recipient is None:
+            raise
+    defaults = {"envelope": "", "recipient": recipient, "received": format_time(utc_now()), "size": len(content)}
+    with contextlib.suppress(ValueError):
+        defaults["envelope"] = find_sender(content)
+    return _make_unchanged_messages(defaults, properties)
 
 
 def _to_json_names(properties: Mapping[str, Any]) -> dict[str, Any]:
@@ -168,31 +180,36 @@ class HandledMessage:
 
     Attributes:
         outcome: ``deliver``, or the script's decision. It is ``forward`` if the message went only to other queues,
-            ``acknowledge`` if it went nowhere, ``retry`` if the function failed, and ``invalid`` if delivery would not
-            accept the output.
+            ``acknowledge`` if it went nowhere, ``retry`` if the function failed, ``invalid`` if delivery would not
+            accept the output, and ``dead-letter`` if a parser limit hid something that the function asked for.
         reason: The reason for the decision, or the error.
         original: The message without the function's changes.
         message: The message with the function's changes.
         published: Everything that would be published, including Bcc copies and new mail. Each has its ``queue``.
+        held: The copies that ``hold`` keeps, which are not in *published*.
         error: The exception behind ``retry`` or ``invalid``, if ``run_handler`` was told not to raise it.
     """
 
-    outcome: Literal["deliver", "reject", "discard", "hold", "forward", "acknowledge", "retry", "invalid"]
+    outcome: Literal[
+        "deliver", "reject", "discard", "hold", "forward", "acknowledge", "retry", "invalid", "dead-letter"
+    ]
     reason: str = ""
     original: Message
     message: Message
     published: Sequence[PublishedMessage] = ()
+    held: Sequence[PublishedMessage] = ()
     error: BaseException | None = None
 
 
 def run_handler(
-    handle: Handler, *messages: MessageSource, queue: str = "inbox", raise_errors: bool = True
+    handle: Handler, *messages: MessageSource, queue: str = "inbox", deliver: bool = False, raise_errors: bool = True
 ) -> list[HandledMessage]:
     """Call a plain or async *handle* function as ``mtaq script`` does, and return one result for each recipient.
 
     Args:
         messages: Emails as for ``make_messages``, messages, or dicts of JSON properties.
         queue: As for ``--queue``. With any queue other than ``inbox``, returning only acknowledges a message.
+        deliver: As for ``--deliver``: returning delivers the message from *queue* too.
         raise_errors: Whether to raise the function's exceptions, and ``BadMessage`` if its output is invalid.
     """
     check_handler(handle)
@@ -201,7 +218,7 @@ def run_handler(
         for item in messages
         for each in ([make_message(item)] if isinstance(item, Mapping) else make_messages(item))
     ]
-    results = iter_handled_messages(lambda: handle, inputs, queue=queue)
+    results = iter_handled_messages(lambda: handle, inputs, queue=queue, deliver=deliver)
     if is_async(handle):
         with ThreadPoolExecutor(1) as executor:  # the test may have its own event loop
             handled_messages = executor.submit(list, results).result()
@@ -214,7 +231,7 @@ def run_handler(
 
 
 def iter_handled_messages(
-    load: Callable[[], Handler], messages: Iterable[Message], *, queue: str
+    load: Callable[[], Handler], messages: Iterable[Message], *, queue: str, deliver: bool
 ) -> Iterator[HandledMessage]:
     """Yield each outcome of the function that *load* returns, before the next call, in this thread."""
     handle = load()
@@ -222,7 +239,11 @@ def iter_handled_messages(
         for original in messages:
             delivery = _Delivery(queue, _encode_inbox_message(original))
             message = ScriptMessage(
-                delivery, orjson.loads(delivery.body), _propagate_error, is_delivered=queue == "inbox"
+                delivery,
+                orjson.loads(delivery.body),
+                _propagate_error,
+                is_delivered=queue == "inbox",
+                delivers_mail=deliver,
             )
             result = (
                 call_handler(handle, message) if runner is None else runner.run(call_async_handler(handle, message))
@@ -239,16 +260,18 @@ def _describe_result(original: Message, result: HandlerResult) -> HandledMessage
         return HandledMessage(outcome="retry", reason=reason, original=original, message=original, error=publications)
     published = [_build_published(*publication) for publication in publications]
     build = functools.partial(HandledMessage, original=original, message=message, published=published)
+    if is_unreadable(message):
+        return build(outcome="dead-letter", reason=message._unread_reason, message=original)
     problems = {_find_problem(each.queue_message) for each in publications if each.queue == message.outbox}
     if problem := min(problems - {"", _find_problem(_encode_inbox_message(original))}, default=""):
         return build(outcome="invalid", reason=problem, error=BadMessage(problem))
     copies = [each for each in published if each.get("message-id") == message.get("message-id")]
     if (decision := message.decision) is not None:
-        decided_copy = next((each for each in copies if DECISION_PROPERTY in each), None)
         return build(
             outcome=decision.action,
             reason=decision.reason,
-            published=[each for each in published if each is not decided_copy],
+            published=[each for each in published if DECISION_PROPERTY not in each],
+            held=[each for each in published if DECISION_PROPERTY in each and decision.action == "hold"],
         )
     own_copies = copies[len(message.bcc_addresses) :]  # the Bcc copies come first
     if delivered_copies := [each for each in own_copies if each.queue == message.outbox]:

@@ -28,6 +28,7 @@ from mtaq.model.codec import encode_content
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import AttemptOutcome, Delivered, DsnFields, Failed, ResultItem
+from mtaq.model.script_decision import EXPIRY_DECISION
 from mtaq.model.times import format_time, parse_time
 from mtaq.protocols.mime.headers import body_start
 from mtaq.protocols.reports.dsn_compose import MAX_RETURN_BYTES, compose_dsn, needs_smtputf8
@@ -124,6 +125,13 @@ def is_undeliverable_bounce(message: OutboxMessage, outcome: AttemptOutcome) -> 
     if message.decision is not None:  # a script rejected it on purpose
         return False
     return _REPORT_HEADER.search(message.content, 0, body_start(message.content)) is not None
+
+
+def is_unreported_expiry(message: OutboxMessage, outcome: AttemptOutcome) -> bool:
+    """Return whether a script has given up on *message*, and its sender gets no bounce."""
+    if not isinstance(outcome, Failed) or outcome.dsn is not None:
+        return False
+    return message.decision == EXPIRY_DECISION and outcome.result["description"] != CANCELLED_DESCRIPTION
 
 
 def _was_notified(message: OutboxMessage, dsn_type: DsnType) -> bool:

@@ -18,6 +18,7 @@ from mtaq.deliver.bounces import DsnMessage
 from mtaq.deliver.cancellation import build_arrival_headers
 from mtaq.model.amqp_headers import (
     DEAD_LETTER,
+    DEAD_QUEUE_HEADER,
     DEAD_REASON_HEADER,
     DELAY,
     IMPORT_HEADER,
@@ -31,10 +32,11 @@ from mtaq.model.amqp_headers import (
 )
 from mtaq.model.copies import DEAD_STEP, CopyIdentity, compute_checksum, format_amqp_id
 from mtaq.model.message import OutboxMessage
-from mtaq.model.outbox import build_outbox_properties, encode_result
+from mtaq.model.outbox import build_outbox_properties, encode_result, load_outbox_json
 from mtaq.model.outcome import AttemptOutcome, Deferred, Parked
 from mtaq.model.parking import site_headers
 from mtaq.model.queue_message import DSN_TYPE, OUTBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage
+from mtaq.model.script_decision import without_decision
 from mtaq.model.stored_key import parse_key
 from mtaq.model.times import format_time
 from mtaq.protocols.mime.extract import extracted
@@ -135,6 +137,14 @@ def build_dead_letter(delivery: QueueDelivery, identity: CopyIdentity) -> QueueM
         priority=delivery.priority,
         headers=DEAD_LETTER.keep_headers(delivery.headers),
     )
+
+
+def build_expired_dead_letter(claimed: ClaimedMessage, inbox: str | None) -> QueueMessage:
+    """Return mail that a script has given up on, in a form that ``mtaq requeue`` returns to that script."""
+    delivery = claimed.delivery
+    dead_letter = build_dead_letter(delivery, claimed.identity)
+    headers = {**dead_letter.headers, **DEAD_QUEUE_HEADER.write(DEAD_QUEUE_HEADER.read(delivery.headers) or inbox)}
+    return replace(dead_letter, body=orjson.dumps(without_decision(load_outbox_json(delivery.body))), headers=headers)
 
 
 def add_reason(dead_letter: QueueMessage, reason: str) -> QueueMessage:

@@ -304,6 +304,7 @@ class DeliveryWorker:
             ehlo_name=self._ehlo_name,
             outbox=queues.rabbitmq_outbox,
             dead=queues.rabbitmq_dead,
+            inbox=queues.rabbitmq_inbox or None,
             results=queues.rabbitmq_results,
             success=queues.rabbitmq_success,
             failure=queues.rabbitmq_failure,

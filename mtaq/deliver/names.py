@@ -18,6 +18,7 @@ class DeliveryNames:
         authserv_id: Our ID in ARC sets (RFC 8601 §2.5); defaults to the host that received the message.
         outbox: The queue to consume; retries return to it.
         dead: Receives invalid messages.
+        inbox: The queue that scripts read, unless they name another.
         results: Receives every final result.
         retry: Receives a copy of each transient result.
         dsn: Receives bounces and other DSNs.
@@ -30,6 +31,7 @@ class DeliveryNames:
     ehlo_name: Callable[[str | None], str]
     outbox: str
     dead: str
+    inbox: str | None = None
     results: str | None = None
     success: str | None = None
     failure: str | None = None

@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar
 import orjson
 
 from mtaq.broker.port import Broker
-from mtaq.deliver.bounces import build_dsn, is_undeliverable_bounce, max_returned_bytes
+from mtaq.deliver.bounces import build_dsn, is_undeliverable_bounce, is_unreported_expiry, max_returned_bytes
 from mtaq.deliver.contents import ContentLoader
 from mtaq.deliver.follow_ups import (
     add_reason,
@@ -30,13 +30,14 @@ from mtaq.deliver.follow_ups import (
     build_dead_bounce,
     build_dead_letter,
     build_dsn_message,
+    build_expired_dead_letter,
     build_parked_copy,
     build_result,
     build_retry,
     encode_short_result,
 )
 from mtaq.deliver.names import DeliveryNames
-from mtaq.model.amqp_headers import UNDELIVERABLE_BOUNCE_PREFIX
+from mtaq.model.amqp_headers import FAILURE_HEADER, UNDELIVERABLE_BOUNCE_PREFIX
 from mtaq.model.copies import CopyIdentity, identify_body
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TooLarge, UnconfirmedPublish
 from mtaq.model.message import OutboxMessage
@@ -85,7 +86,7 @@ class ResultPublisher:
         message = claimed_message.message
         if outcome.changes:
             message = apply_outbox_changes(message, outcome.changes)
-        if self._names.results and not message.queues:
+        if (self._names.results and not message.queues) or is_unreported_expiry(message, outcome):
             return True
         return bool(self._result_queues(message, outcome)) or is_undeliverable_bounce(message, outcome)
 
@@ -106,6 +107,11 @@ class ResultPublisher:
             dead_bounce = build_dead_bounce(claimed_message)
             reason = f"{UNDELIVERABLE_BOUNCE_PREFIX} {outcome.result['description']}"
             unpublished.append(await self._dead_letter_follow_up(claimed_message, dead_bounce, reason))
+        if isinstance(outcome, Failed) and is_unreported_expiry(claimed_message.message, outcome):
+            dead_letter = build_expired_dead_letter(claimed_message, self._names.inbox)
+            failure = FAILURE_HEADER.read_or(claimed_message.delivery.headers, "see the script's log")
+            reason = f"the script failed until it expired, and its sender gets no bounce: {failure}"
+            unpublished.append(await self._dead_letter_follow_up(claimed_message, dead_letter, reason))
         if queues := self._result_queues(claimed_message.message, outcome):
             queue_message = build_result(claimed_message, outcome)
             for queue in queues:

@@ -15,6 +15,7 @@ from typing import Final
 from mtaq.broker.port import Broker, Consumer
 from mtaq.deliver.attempt import AttemptRunner
 from mtaq.deliver.attempt_result import AttemptResult
+from mtaq.deliver.bounces import is_unreported_expiry
 from mtaq.deliver.cancellation import check_cancelled, confirm_cancellation
 from mtaq.deliver.contents import ContentLoader
 from mtaq.deliver.decide import decide_outcome
@@ -185,7 +186,7 @@ class DeliveryService:
                 await self._publisher.publish_outcome(claimed_message, outcome)
                 if needs_entry:
                     claim.settle()
-            if needs_notes and not isinstance(outcome, (Deferred, Parked)):
+            if needs_notes and _is_finished(claimed_message, outcome):
                 await self._content_loader.note_finished(claimed_message, key)
             return claimed_message.delivery.ack()
 
@@ -285,3 +286,8 @@ class DeliveryService:
         for task in self.tasks:
             task.cancel()
         await asyncio.gather(*self.tasks, return_exceptions=True)
+
+
+def _is_finished(claimed: ClaimedMessage, outcome: Outcome) -> bool:
+    """Return whether no retry or dead letter needs the message's content after *outcome*."""
+    return not isinstance(outcome, (Deferred, Parked)) and not is_unreported_expiry(claimed.message, outcome)

@@ -12,11 +12,11 @@ import math
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import orjson
 
-from mtaq.client import BadMessage, Message, StoreError, address_from_environment, connect
+from mtaq.client import BadMessage, Consumption, Message, StoreError, address_from_environment, connect
 from mtaq.client.renamed import renamed_arguments
 from mtaq.client.script.consumption import RetryPlan, ScriptConsumption, ScriptOptions
 from mtaq.client.script.message import ScriptMessage
@@ -37,6 +37,8 @@ REJECTION_DELAYS_S = (5, 30, 30, 30)
 #: After this long, other failures also dead-letter a message, if the endpoint has recently accepted another one.
 MAX_FAILING_S = 5 * 86_400
 RECENT_S = 600
+#: For programs that build their own loop on ``collect``.
+RETRY_DELAY_S = 5
 
 Batch = list[tuple[Message, bytes]]
 
@@ -147,6 +149,23 @@ class Poster:
     def _requeue(self, batch: Batch) -> None:
         for message, _ in batch:
             self._messages.fail(message, None)
+
+
+async def collect(
+    messages: Consumption, first: Message, size: int, *, parsed: bool = False
+) -> list[tuple[Message, dict[str, Any]]]:
+    """For a loop of your own: collect up to *size* messages, each with the JSON to post, and fail unreadable ones."""
+    deadline = asyncio.get_running_loop().time() + BATCH_WAIT_S
+    batch: list[tuple[Message, dict[str, Any]]] = []
+    message: Message | None = first
+    while message is not None:
+        try:
+            batch.append((message, await asyncio.to_thread(as_parsed if parsed else as_posted, message)))
+        except (StoreError, BadMessage) as error:
+            await messages.handle_failure(message, error)
+        is_full = len(batch) >= size or parsed or "key" in message
+        message = None if is_full else await messages.next(deadline)
+    return batch
 
 
 @renamed_arguments(most="max_size")

@@ -12,6 +12,7 @@ import orjson
 from mtaq.model.amqp_headers import OUTCOME_HEADER
 from mtaq.model.known_properties import KNOWN_PROPERTIES
 from mtaq.model.queue_message import RESULT_TYPE, QueueMessage
+from mtaq.model.script_decision import NOTICE_PROPERTY
 from mtaq.model.times import format_time
 from mtaq.protocols.reports.categories import ADDRESS
 from mtaq.protocols.smtp.grammar import parse_mailbox
@@ -100,9 +101,13 @@ def find_addresses(text: str) -> list[str]:
     return [address.lstrip("'.") for address in ADDRESS.findall(text)]
 
 
+#: A late bounce must continue the count of a chain of failure notices.
+_OMITTED_PROPERTIES = KNOWN_PROPERTIES - {NOTICE_PROPERTY}
+
+
 def select_custom_properties(properties: Mapping[str, Any], max_bytes: int = 16_384) -> dict[str, Any]:
     """Return a message's custom properties, or none if they exceed *max_bytes* as JSON."""
-    custom = {name: value for name, value in properties.items() if name not in KNOWN_PROPERTIES}
+    custom = {name: value for name, value in properties.items() if name not in _OMITTED_PROPERTIES}
     return custom if custom and len(orjson.dumps(custom)) <= max_bytes else {}
 
 

@@ -18,8 +18,9 @@ from mtaq.model.identity import parse_id_time
 DECISION_PROPERTY: Final = "mtaq:decision"
 FIRST_PROPERTY: Final = "mtaq:first"
 NOTES_PROPERTY: Final = "mtaq:notes"
+NOTICE_PROPERTY: Final = "mtaq:notice"
 TRANSACTION_PROPERTY: Final = "mtaq:transaction-id"
-RESERVED_PROPERTIES: Final = (DECISION_PROPERTY, FIRST_PROPERTY, NOTES_PROPERTY, TRANSACTION_PROPERTY)
+RESERVED_PROPERTIES: Final = (DECISION_PROPERTY, FIRST_PROPERTY, NOTES_PROPERTY, NOTICE_PROPERTY, TRANSACTION_PROPERTY)
 
 #: mtaq 0.3 ignores decisions, but dead-letters a copy whose ``seen`` is not a time instead of delivering it.
 OLDER_RELEASE_GUARD: Final = {"seen": DECISION_PROPERTY}
@@ -54,6 +55,11 @@ class ScriptDecision(NamedTuple):
         if self.status != DEFAULT_STATUS:
             value["status"] = self.status
         return {DECISION_PROPERTY: value, **OLDER_RELEASE_GUARD}
+
+
+#: How ``mtaq script`` and the Node.js and PHP consumers give up on mail. The reason goes into the bounce, so it does
+#: not quote the exception. Released consumers use this exact text.
+EXPIRY_DECISION: Final = ScriptDecision("reject", "The message could not be processed in time", "5.4.7")
 
 
 def parse_decision(value: Any) -> ScriptDecision:

@@ -14,7 +14,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import orjson
@@ -22,9 +22,9 @@ import orjson
 from mtaq.broker import Broker
 from mtaq.broker.port import Consumer
 from mtaq.broker.retry_queues import RetryQueues
-from mtaq.client.consumption import Consumption, _copy_original
+from mtaq.client.consumption import Consumption
 from mtaq.client.forwarding import Publication
-from mtaq.client.message import Message
+from mtaq.client.message import Message, copy_original
 from mtaq.client.prefetch import DEFAULT_PREFETCH
 from mtaq.client.queues import Queues
 from mtaq.client.script.failures import OUTAGE_DELAY_S, choose_retry_delay_s, describe_exception, find_expiry
@@ -33,6 +33,7 @@ from mtaq.client.script.message import ScriptMessage, finish_message
 from mtaq.client.script.workers import HandlerResult
 from mtaq.client.unacked import UnackedMessages
 from mtaq.model.amqp_headers import (
+    DEAD_QUEUE_HEADER,
     DUE_HEADER,
     FAILING_SINCE_HEADER,
     FAILURE_HEADER,
@@ -49,11 +50,9 @@ from mtaq.model.errors import (
     UnconfirmedPublish,
 )
 from mtaq.model.queue_message import QueueDelivery, QueueMessage
+from mtaq.model.script_decision import EXPIRY_DECISION
 from mtaq.runtime.tasks import BackgroundTasks
 from mtaq.storage.content.store import MessageStore
-
-#: The reason in the bounce. The exception may reveal details of the operator's systems.
-EXPIRY_REASON = "The message could not be processed in time"
 
 _WORKERS_PER_RETRY = 4
 #: Three times the ``--timeout`` of new setups.
@@ -102,6 +101,10 @@ class RetryPlan(NamedTuple):
     delay_s: int | None
     failure_count: int
     failing_since_ms: int | None
+
+
+class ForwardRejected(Exception):
+    """A queue that the script chose does not accept its copy. Unlike an outage, this counts as a failed try."""
 
 
 class _RetryStatus:
@@ -166,7 +169,11 @@ class ScriptConsumption(Consumption):
         elif outcome is None:
             message.consumed.requeue()
         elif outcome:
+            # A retry repeats the copies before a rejected one, so those for recipients go last.
+            outcome.sort(key=lambda copy: 2 if copy.queue == self._outbox else 0 if copy.delay_s else 1)
             self._forward_window.submit(message.consumed, outcome)
+        elif message._unread_reason:  # from a caller that does not use ``finish_message``, such as the webhook script
+            self._forward_window.submit(message.consumed, finish_message(message, None))
         else:
             message.consumed.ack()
         if self._running_retries and (retry := self._running_retries.pop(message.consumed, None)) is not None:
@@ -197,9 +204,11 @@ class ScriptConsumption(Consumption):
             await asyncio.wait([self._declarations[queue]])
         try:
             await self._publish_copy(publication)
-        except UnconfirmedPublish:
+        except UnconfirmedPublish as error:
             self._declarations.pop(queue, None)
-            raise
+            if queue == self._options.outbox or isinstance(error, TooLarge):
+                raise
+            raise ForwardRejected(str(error)) from None
 
     async def _declare(self, queue: str) -> None:
         with contextlib.suppress(BrokerError, ValueError):  # the publish fails too, unless the queue exists
@@ -285,7 +294,7 @@ class ScriptConsumption(Consumption):
                 headers |= TRIES_HEADER.write(failure_count) | FAILURE_HEADER.write(description)
                 headers |= FAILING_SINCE_HEADER.write(failing_since_ms) if failing_since_ms else {}
                 await self._publish_delayed(message, headers, delay_s)
-            elif not (self._options.is_inbox and await self._publish_bounce(message.consumed)):
+            elif not (self._options.is_inbox and await self._publish_bounce(message.consumed, description)):
                 await self._publish_dead_letter(message, description)
         except UnconfirmedPublish:
             await asyncio.sleep(OUTAGE_DELAY_S)  # it is requeued next, and must not spin
@@ -296,19 +305,23 @@ class ScriptConsumption(Consumption):
         if self._has_retry_queues:
             queue, publish_delay_s = self._retry_queues.route(delay_s)
             with contextlib.suppress(UnconfirmedPublish):  # the queue was deleted
-                await self._queues.publish_encoded(queue, _copy_original(message, headers), delay_s=publish_delay_s)
+                await self._queues.publish_encoded(queue, copy_original(message, headers), delay_s=publish_delay_s)
                 return
         due_ms = int((time.time() + delay_s) * 1000)
-        await self._publish(self._queue, _copy_original(message, headers | DUE_HEADER.write(due_ms)))
+        await self._publish(self._queue, copy_original(message, headers | DUE_HEADER.write(due_ms)))
 
-    async def _publish_bounce(self, delivery: QueueDelivery) -> bool:
-        """Pass the original message to delivery as a rejected one; return whether that was possible."""
+    async def _publish_bounce(self, delivery: QueueDelivery, failure: str) -> bool:
+        """Pass the original message to delivery as a rejected one; return whether that was possible.
+
+        Only delivery knows whether the sender gets a bounce. If not, it leaves a dead letter, which needs two headers.
+        """
         message = self._build_message(delivery, orjson.loads(delivery.body))
         assert isinstance(message, ScriptMessage)
         try:
-            message.reject(EXPIRY_REASON, status="5.4.7")
-            for publication in finish_message(message, None):
-                await self._forward(publication)
+            message.reject(EXPIRY_DECISION.reason, status=EXPIRY_DECISION.status)
+            for queue, copy, _ in finish_message(message, None):
+                headers = {**copy.headers, **DEAD_QUEUE_HEADER.write(self._queue), **FAILURE_HEADER.write(failure)}
+                await self._forward(Publication(queue, replace(copy, headers=headers)))
         except (TooLarge, TypeError, ValueError):
             return False
         return True

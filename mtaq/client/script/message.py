@@ -13,12 +13,21 @@ from mtaq.client.encoding import encode_new_message, to_seconds
 from mtaq.client.forwarding import Publication
 from mtaq.client.mail import build_outbox_messages
 from mtaq.client.message import FailureHandler, Message, _CompletedAwaitable
+from mtaq.client.notices import number_notices
 from mtaq.model.identity import RANDOM_BYTES
+from mtaq.model.known_properties import KNOWN_PROPERTIES
 from mtaq.model.queue_message import RESULT_TYPE, QueueDelivery
 from mtaq.model.times import utc_now
 
 #: What returning does on a queue other than the inbox.
 REMOVAL_NOTICE = "deletes the message without delivering it (add --deliver if the script is a filter)"
+UNUSED_EDIT_REASON = (
+    "The script edited this message and then did nothing with it, so it was held instead of deleted. "
+    "To deliver such mail, run the script with --deliver; to delete it, call message.discard()"
+)
+
+#: Assigning one of these prepares the mail for delivery, whereas a custom property may be the script's own note.
+_DELIVERY_PROPERTIES = (KNOWN_PROPERTIES | {"route"}) - {"extracted", "seen"}
 
 
 class ScriptMessage(Message):
@@ -79,6 +88,7 @@ class ScriptMessage(Message):
         messages = build_outbox_messages(
             mail, recipients, envelope, properties, now=utc_now(), random_bytes=random_bytes
         )
+        number_notices(self, messages)
         self._new_mail += [
             Publication(self.outbox, encode_new_message(each, each["message-id"]), to_seconds(delay))
             for each in messages
@@ -118,8 +128,23 @@ def finish_message(message: ScriptMessage, returned: object) -> list[Publication
             f"handle() returned a value of type {type(returned).__name__}, but must return None; "
             "to stop a message, call message.reject(), message.hold() or message.discard()"
         )
-    if message._is_delivered and not message._pending_forwards and message.decision is None:
-        message.forward()
+    if not message._pending_forwards and message.decision is None and not message._unread_reason:
+        if message._is_delivered:
+            message.forward()
+        elif _is_edit_wasted(message):
+            message.is_strict = False  # the script did not ask for this copy, so it must not fail on it
+            message.hold(UNUSED_EDIT_REASON)
     message.encode_decisions()
     message._is_settled = True  # a task or thread that the script left behind can add nothing
-    return message._pending_forwards + message._new_mail
+    return message._pending_forwards + ([] if is_unreadable(message) else message._new_mail)
+
+
+def is_unreadable(message: ScriptMessage) -> bool:
+    """Return whether a finished message is dead-lettered because a parser limit hid part of it from the script."""
+    return bool(message._unread_reason) and not message._is_only_rejected()
+
+
+def _is_edit_wasted(message: ScriptMessage) -> bool:
+    """Return whether the script acts like a filter, which expects the mail to be delivered."""
+    is_mail = message.consumed.type != RESULT_TYPE and "results" not in message._json
+    return is_mail and not message.bcc_addresses and not _DELIVERY_PROPERTIES.isdisjoint(message._unused_edits)

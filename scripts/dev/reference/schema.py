@@ -198,6 +198,12 @@ _DELIVERY_OPTIONS = (
         "idempotency-scope", TEXT, "Namespace of `idempotency-key`. mtaq sets one for each API token and SMTP user."
     ),
     Property("mtaq:notes", TEXTS, "Lines to show in the trace; only the last ten, of up to 500 characters each."),
+    Property(
+        "mtaq:notice",
+        {"type": "integer"},
+        "Set by `mtaq.client` on mail about a failure: its number in a "
+        "[chain of notices](../guide/running-scripts.md#mail-about-failures).",
+    ),
 )
 
 _DECISION = Property(

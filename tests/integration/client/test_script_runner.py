@@ -12,7 +12,7 @@ from mtaq.client.isolation import MAX_CRASHES
 from mtaq.config.storage import parse_storage_address
 from mtaq.model.amqp_headers import DEAD_QUEUE_HEADER, DEAD_REASON_HEADER, FAILING_SINCE_HEADER, TRIES_HEADER
 from mtaq.model.codec import stored_properties
-from mtaq.model.queue_message import INBOX_TYPE, QueueMessage
+from mtaq.model.queue_message import INBOX_TYPE, RESULT_TYPE, QueueMessage
 from mtaq.model.script_decision import find_decision
 from mtaq.storage.content.directory import prepare_directory
 from mtaq.storage.content.store import MessageStore
@@ -307,3 +307,37 @@ async def test_script_killed_at_any_point_loses_nothing(queues, tmp_path):
     # A repeated copy has the same ID, so delivery sends it once.
     assert len({delivery.publish_id for delivery in outbox.messages}) == 2 * count
     assert await queues.is_empty("dead")
+
+
+async def test_deliver_option_delivers_mail_but_not_results(queues, tmp_path):
+    result = QueueMessage(body=orjson.dumps(mail(1)), type=RESULT_TYPE)
+    await queues.broker.publish(queues.names["results"], result, timeout_s=MAX_WAIT_S)
+    await queues.put("results", [mail(2)])
+    arguments = "def handle(message): pass", "--queue", queues.names["results"], "--deliver"
+    with running_handler(tmp_path, queues, *arguments, f"--rabbitmq-failure={queues.names['results']}") as script:
+        assert await asyncio.to_thread(script.wait) == 64
+    with running_handler(tmp_path, queues, *arguments) as script:
+        assert (await take_json(queues, "outbox", 1))[0]["message-id"] == "srv.2"
+        assert script.stop() == 0
+    assert await queues.is_empty("outbox")
+
+
+@on_both_brokers
+async def test_rejected_forward_sends_no_copy_to_the_recipient_and_expires(queues, tmp_path):
+    source = f"""
+        def handle(message):
+            message.forward()
+            message.forward({queues.names["results"]!r}, delay=3600)
+    """
+    await put_expired(queues, "inbox")
+    with running_handler(tmp_path, queues, source):
+        [first] = await queues.take("outbox", 1)
+    assert find_decision(first.body).status == "5.4.7"
+
+
+async def test_partly_read_mail_reaches_the_configured_dead_letter_queue(queues, tmp_path):
+    content = "Content-Type: multipart/mixed; boundary=b\r\n\r\n" + "--b\r\n\r\nx\r\n" * 1001
+    await queues.put("inbox", [mail(1, mime=content), mail(2)])
+    with running_handler(tmp_path, queues, "def handle(message): message.attachments"):
+        assert await take_json(queues, "dead", 1) == [mail(1, mime=content)]
+        assert await take_json(queues, "outbox", 1) == [mail(2)]

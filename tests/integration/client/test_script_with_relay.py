@@ -56,3 +56,36 @@ def test_failing_mail_is_reported_traced_flushed_and_finally_bounced(request, tm
     [bounce] = wait_until(lambda: [each for each in sink.contents() if b"delivery-status" in each], "the bounce")
     assert b"Status: 5.4.7" in bounce
     assert b"ticket database" not in bounce
+
+
+@pytest.mark.parametrize("broker", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+def test_expired_mail_without_a_bounce_can_be_requeued_to_the_script(request, tmp_path, broker):
+    address = f"embedded://{tmp_path}/queue" if broker == "embedded" else request.getfixturevalue("rabbitmq").address
+    sink = Sink(tmp_path)
+    relay = Relay(
+        tmp_path, address, smarthost="127.0.0.1", smarthost_port=sink.port, rabbitmq_dsn="outbox",
+        rabbitmq_failure="failures", storage_address=tmp_path / "store", storage_threshold="10KB",
+    )  # fmt: skip
+    script = HandlerScript(tmp_path, address, SOURCE.format(fixed=str(tmp_path / "fixed")), "--max-delivertime=1")
+    script.environment["MTAQ_STORAGE_ADDRESS"] = str(tmp_path / "store")
+    for program in (sink, relay, script):
+        request.addfinalizer(program.cleanup)
+        program.start()
+    relay.wait_ready()
+
+    def run(*arguments):
+        return run_cli(*arguments, "--config", str(relay.configuration)).stdout
+
+    def count(queue):
+        return next(each["ready"] for each in json.loads(run("queue", "list", "--json")) if queue in each.values())
+
+    with smtplib.SMTP("127.0.0.1", relay.port) as client:
+        for sender in ("", "ann@example.org"):
+            client.sendmail(sender, "bob@example.net", "Subject: hi\r\n\r\n" + "stored line\r\n" * 2000)
+    wait_until(lambda: count("failures") == 2 and count("dead") == 1, "both results and one dead letter")
+    wait_until(lambda: "the ticket database is down" in run("queue", "peek", "dead"), "the reason")
+    (tmp_path / "fixed").touch()
+    [content] = wait_until(
+        lambda: run("requeue") and [each for each in sink.contents() if b"X-Length" in each], "the delivery"
+    )
+    assert content.count(b"stored line") == 2000

@@ -70,3 +70,13 @@ def test_problems_set_the_exit_status(try_script: Trial, source: str, mail: byte
 def test_envelope_can_be_given(try_script: Trial) -> None:
     source = "def handle(message): message.hold(f'<{message.envelope}>')"
     assert try_script(source, "--from", "<>", "--to", "joe@example.com")[1].startswith("joe@example.com: hold: <>\n")
+
+
+def test_shows_warnings_for_each_recipient(try_script: Trial) -> None:
+    status, output = try_script("def handle(message): message.forward('joe@example.net')")
+    assert (status, output.count("warning: forward()")) == (0, 2)
+
+
+def test_says_that_returning_deletes_mail_from_another_queue(try_script: Trial) -> None:
+    assert "--deliver" in try_script("def handle(message): pass", "--queue", "local")[1]
+    assert "bob@example.net: deliver" in try_script("def handle(message): pass", "--queue", "local", "--deliver")[1]

@@ -77,7 +77,10 @@ def check_unread_queues(observation: Observation) -> Iterator[Problem]:
         ):
             continue
         if (depth := depths.get(name)) is not None and not depth.consumers and depth.ready >= threshold:
-            fix = "Start its consumer."
+            fix = (
+                f"Start its consumer. To filter and deliver mail, run `mtaq script FILE --queue {name} --deliver`; "
+                "without --deliver, returning from the script deletes the message."
+            )
             if name != queue_settings.rabbitmq_local:
                 alternative = "set results-limit" if queue_settings.results_limit is None else "move other mail out"
                 fix = f"Start its consumer, or {alternative} and run `mtaq queue purge {name}`."
