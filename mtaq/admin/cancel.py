@@ -23,7 +23,6 @@ from typing import Literal, NamedTuple, TypeVar
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.admin.history import find_deliveries, record_events
-from mtaq.admin.inject import PUBLISH_TIMEOUT_S
 from mtaq.admin.scan import scan_all
 from mtaq.broker.port import REMOVE, Broker, Removal, ScanSelector
 from mtaq.config import Settings
@@ -318,14 +317,12 @@ class _Canceller:
         """
         for_waiting, for_failed = self._build_cancellation(), self._build_cancellation("failed")
         outcome, outbox = self._request.outcome, self._queues.rabbitmq_outbox
-        # A scan has one destination, and exempted dead letters must stay in their queue.
-        destination = outbox if self._request.bounce and outcome != "waiting" else None
-        unpublished: list[QueueMessage] = []
+        bounced: dict[str, Receipt] = {}
 
         def visit(message: ScannedMessage) -> QueueMessage | Removal | None:
             is_waiting = is_held(message.body)
             if outcome == "waiting" and not is_waiting:
-                return exempt(message) if should_delete else None
+                return None
             candidate, cancellation = Candidate(message), for_waiting if is_waiting else for_failed
             if message.type in NON_MAIL_TYPES or not candidate.matches(cancellation):
                 return None
@@ -336,21 +333,19 @@ class _Canceller:
             self._dead_letters.append(candidate.receipt)
             return REMOVE if should_delete else None
 
-        def bounce(message: ScannedMessage, candidate: Candidate) -> QueueMessage | Removal | None:
+        def bounce(message: ScannedMessage, candidate: Candidate) -> QueueMessage | None:
             mark = CANCELLED_HEADER.write(CancellationMark(self._id, True))
             receipt, copy = _copy_with_header(message, candidate, mark)
             self._counted[receipt.copy_id] = receipt
             if not should_delete:
                 return None
-            self._confirmed[receipt.copy_id] = receipt
-            copy = replace(copy, headers=REQUEUE.keep_headers(message.headers) | REDELIVERED_HEADER.write() | mark)
-            if destination is not None:
-                return copy
-            unpublished.append(copy)
-            return REMOVE
+            bounced[receipt.copy_id] = receipt
+            return replace(copy, headers=REQUEUE.keep_headers(message.headers) | REDELIVERED_HEADER.write() | mark)
 
         def exempt(message: ScannedMessage) -> QueueMessage | None:
             """Move the arrival past the cutoff, or the condition would stop the message when it is requeued."""
+            if is_held(message.body):
+                return None
             candidate = Candidate(message)
             if candidate.arrived_ms is None or self._was_queued_later(message) or not candidate.matches(for_waiting):
                 return None
@@ -359,11 +354,14 @@ class _Canceller:
 
         if outcome not in ("all", "failed", "waiting"):
             return
-        counts = await self._broker.scan(self._queues.rabbitmq_dead, visit, destination=destination)
-        if destination is not None and counts.rejected:
+        dead = self._queues.rabbitmq_dead
+        if outcome == "waiting" and should_delete:  # a separate scan, because these stay in their queue
+            await self._broker.scan(dead, exempt)
+        counts = await self._broker.scan(dead, visit, destination=outbox if self._request.bounce else None)
+        if counts.rejected:  # the workers' receipts tell which of the others were cancelled
             self.report.warnings.append(f"{outbox} rejected {counts.rejected} messages, which stay held; try again.")
-        for copy in unpublished:
-            await self._broker.publish(outbox, copy, timeout_s=PUBLISH_TIMEOUT_S)
+        else:
+            self._confirmed |= bounced
 
     @property
     def _stops_unlisted_mail(self) -> bool:

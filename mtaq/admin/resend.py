@@ -130,7 +130,7 @@ def choose_copies(copies: Sequence[Copy]) -> list[Copy]:
 
 
 def _describe_skipped(id: str, copy: Copy) -> ResendResult:
-    if copy.is_stopped:
+    if copy.is_stopped and not copy.is_replaced:
         return ResendResult(id, "", _STOPPED_REASON, copy.id, copy.recipient, is_skipped=True, is_stopped=True)
     reasons = {"pending": "it is still queued", "delivered": "it was delivered", "failed": "it was already resent"}
     return ResendResult(id, "", reasons[copy.state], copy.id, copy.recipient, is_skipped=True)
