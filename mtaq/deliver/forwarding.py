@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 
 from mtaq.deliver.alignment import LOOKUP_TIMEOUT_S
@@ -36,6 +37,11 @@ UNVERIFIED_SENDER = Address("unverified", "forwarded.invalid")
 _BASE_DOMAIN = re.compile(r"(?:^|\.)([^.]+\.(?:(?:ac|co|com|edu|gov|ne|net|or|org)\.[a-z]{2}|[^.]+))$")
 #: A script that only reformats the header may respell any other address.
 _is_plain_address = re.compile(r"[a-z0-9_+-]+(?:\.[a-z0-9_+-]+)*@[^@]+").fullmatch
+#: Everything that a lenient parser might take for a From header, up to the next well-formed header.
+_find_from_lines = re.compile(
+    r"(?<![\w-])f[\0-\x1f\x7f]*+r[\0-\x1f\x7f]*+o[\0-\x1f\x7f]*+m[^a-z:]*+:(?:[^\n]++|\n(?![\w-]+:))*+", re.ASCII
+).findall
+_MAX_SEARCHED_BYTES = 65_536
 
 
 async def choose_return_path(
@@ -62,6 +68,8 @@ async def choose_return_path(
     if not _are_related(domain, own_domain):
         return return_path
     all_authors = _find_authors(content)
+    if all_authors is None and not _may_name(content, own_domain):
+        return return_path
     authors = [own_domain] if all_authors is None else [each for each in all_authors if _are_related(each, own_domain)]
     if not authors or (all_authors is not None and (_passed_dmarc(message) or _is_from_replaced(message, content))):
         return return_path
@@ -118,6 +126,17 @@ def _find_authors(content: bytes) -> Sequence[str] | None:
         return None if find_author_addresses(content) else ()
     except ValueError:
         return None
+
+
+def _may_name(content: bytes, domain: str) -> bool:
+    """Return whether any reading of a malformed From header could yield a relative of *domain*."""
+    end, base = content.find(b"\r\n\r\n", 0, _MAX_SEARCHED_BYTES), _BASE_DOMAIN.search(domain)
+    if base is None or "xn--" in domain or end < 0:
+        return True
+    lines = _find_from_lines(content[:end].decode(errors="replace").lower())
+    text = unicodedata.normalize("NFKC", "".join(lines)).casefold()
+    characters = iter(text)  # a parser may drop comments, spaces or escapes between them
+    return not text or "=?" in text or all(each in characters for each in base[1].replace(".", ""))
 
 
 def _passed_dmarc(message: OutboxMessage) -> bool:

@@ -119,7 +119,8 @@ def _find_from_header(content: bytes) -> bytes | None:
     values = _FROM_HEADER.findall(content, 0, end)
     if not values:
         return None
-    if len(values) > 1 or _count_possible_from_headers(content[:end]) > 1:
+    readings = {content[:end], content[:end].translate(None, b"\x0b\x0c")}  # line endings to some, blanks to others
+    if len(values) > 1 or max(map(_count_possible_from_headers, readings)) > 1:
         raise _MalformedError("multiple From headers")
     return unfold(values[0])
 
