@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import html
+import re
 from types import FrameType
 
 from mtaq.client.read_usage import Usage, classify_read
@@ -13,6 +14,9 @@ from mtaq.protocols.mime.text_changes import find_additions, measure_overlap, sh
 
 #: HTML that repeats more of the text than this is a rendering of it.
 _MIN_RENDERED_FRACTION = 0.8
+_COPY_TAG = '<pre style="white-space: pre-wrap; font-family: inherit">'
+#: A sanitizer may have rewritten the tag.
+_find_copy = re.compile(r"<pre\b.*?(?:</pre>|\Z)", re.DOTALL | re.IGNORECASE).search
 
 
 class BannerGuard:
@@ -26,6 +30,7 @@ class BannerGuard:
         self._usage: Usage | None = None  # of the empty HTML, other than in conditions
         self._original_text: str | None = None  # of the first body, before any assignment
         self._copy = ""  # the markup that was added to show the text
+        self._statements: dict[tuple[object, int], Usage] = {}  # the assignments that have needed a copy
         self._converted_text: str | None = None  # of mail without plain text, before the HTML was assigned
 
     def record_empty_read(self, caller: FrameType) -> None:
@@ -38,15 +43,18 @@ class BannerGuard:
         if not self._copy:
             self._original_text = None
 
-    def set_html(self, editor: BodyEditor, markup: str) -> bool:
-        """Like ``BodyEditor.set_html``."""
+    def set_html(self, editor: BodyEditor, markup: str, caller: FrameType) -> bool:
+        """Like ``BodyEditor.set_html``, for an assignment in *caller*."""
         old_markup, usage, self._usage = editor.html, self._usage, None
         is_first_change = markup != old_markup and self._converted_text is None
         if is_first_change and (editor.is_text_converted or not editor.text.strip()):
             self._converted_text = editor.text
         if not editor.set_html(markup):
             return False
-        if old_markup or usage is None:
+        statement = caller.f_code, caller.f_lasti
+        if old_markup:  # a loop over recipients may build on the same empty value again
+            usage = None if _find_copy(markup) else self._statements.get(statement)
+        if usage is None:
             self._update_copy(editor)
         elif copy := self._make_copy(editor, markup):
             additions = find_additions(self._original_text or "", editor.first_text)
@@ -54,7 +62,7 @@ class BannerGuard:
             end = find_html_end(markup)
             position = 0 if is_footer and end == len(markup) else end
             editor.set_html(markup[:position] + copy + markup[position:])
-            self._copy = copy
+            self._copy, self._statements[statement] = copy, usage
         return True
 
     def set_text(self, editor: BodyEditor, text: str) -> bool:
@@ -65,6 +73,10 @@ class BannerGuard:
         if is_changed and self._converted_text is not None and editor.is_text_converted:
             text = _remove_repeated_additions(self._converted_text, editor.text, text)
         if is_changed:
+            if self._copy and to_crlf(editor.text).strip() not in to_crlf(text):
+                # Words were removed, so the copy must be replaced even if the script has edited it.
+                match = _find_copy(editor.html, max(editor.html.find(_COPY_TAG), 0))
+                self._copy = match[0] if match else ""
             editor.write_text(text)
             self._update_copy(editor)
         return is_changed
@@ -85,9 +97,7 @@ class BannerGuard:
             return ""
         if measure_overlap(text, text_of_html(markup)) > _MIN_RENDERED_FRACTION:
             return ""
-        return (
-            f'<pre style="white-space: pre-wrap; font-family: inherit">{html.escape(to_crlf(text), quote=False)}</pre>'
-        )
+        return f"{_COPY_TAG}{html.escape(to_crlf(text), quote=False)}</pre>"
 
 
 def _remove_repeated_additions(original: str, converted: str, text: str) -> str:

@@ -245,7 +245,7 @@ class EditableMessage(MessageContent):
     def html(self, markup: str) -> None:
         editor = self._open_body("html", "bodies")
         is_protected, self._is_html_assigned = editor.is_protected, True
-        if self._get_banner_guard().set_html(editor, _check_text("html", markup)):
+        if self._get_banner_guard().set_html(editor, _check_text("html", markup), sys._getframe(2)):  # past __setattr__
             self._get_inline_images().update(editor)
             self._note_signature(is_protected)
         self._record_edit()

@@ -19,6 +19,9 @@ Usage = Literal["condition", "start", "other"]
 def classify_read(code: CodeType, offset: int) -> Usage:
     """Return the usage of the value that the instruction at *offset* loads."""
     instructions = [each for each in dis.get_instructions(code) if each.offset > offset]
+    earlier = [each.argval for each in dis.get_instructions(code) if each.offset < offset and "LOAD" in each.opname]
+    if earlier[-2:-1] in (["bool"], ["len"]):
+        return "condition"
     # A call whose result is dropped only logs or saves the value, unless it may do the assignment or build a string.
     assigns_html = any(each.opname == "STORE_ATTR" and each.argval == "html" for each in instructions)
     may_use_calls = not assigns_html or not {"append", "extend", "insert", "feed", "getvalue"}.isdisjoint(code.co_names)
@@ -58,7 +61,13 @@ def _follow_value(
             # ``value or ""`` and ``value if value else ""`` are just the value.
             rest = (each for each in instructions[index + 1 :] if each.opname not in ("POP_TOP", "NOT_TAKEN"))
             default = next((each for each in rest if is_kept or each.offset >= instruction.argval), instruction)
-            return "other" if default.argval == "" else "condition", None
+            is_expression = is_kept or not any(
+                each.opname == "STORE_ATTR" and each.offset < default.offset and _get_line(each) != _get_line(default)
+                for each in instructions
+            )
+            return "other" if default.argval == "" and is_expression else "condition", None
+        if (name in ("COMPARE_OP", "CONTAINS_OP") and depth <= 1) or (name == "UNARY_NOT" and depth == 0):
+            return "other" if is_kept else "condition", None
         if name.startswith(("STORE_", "RETURN_", "YIELD_", "POP_TOP")):
             is_target = depth == 0 and not is_kept
             is_assigned = name == "STORE_ATTR" or (name == "STORE_FAST" and is_target)
@@ -70,3 +79,7 @@ def _follow_value(
         if depth < 0:  # it was combined with an earlier value
             depth, is_start = 0, False
     return "other", None
+
+
+def _get_line(instruction: dis.Instruction) -> int | None:
+    return None if instruction.positions is None else instruction.positions.lineno

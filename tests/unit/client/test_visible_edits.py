@@ -64,6 +64,7 @@ def list_pieces(message):
         "m.html = (lambda: BANNER + m.html)()",
         'm.html = BANNER + "".join([line for line in m.html.splitlines() if line])',
         'm.html = BANNER + m.html + ("" if m.subject else "!")',
+        "old = m.html\nfor _ in range(3): m.html = BANNER + old",
         "if BANNER not in m.html: m.html = BANNER + m.html",
         'old = m.html\nm.html = old.replace("<body>", BANNER) if "<body>" in old else BANNER + old',
     ],
@@ -86,6 +87,13 @@ def test_banner_does_not_bring_back_redacted_words(order):
     sent = run(plain(), *["m.html = BANNER + m.html", 'm.text = m.text.replace("4711", "X")'][::order])
     assert "Your code" in sent.html
     assert b"4711" not in sent.content
+
+
+@pytest.mark.parametrize("edit", ['"code", "key"', '"style=", "class="'])
+@pytest.mark.parametrize("text", ['m.text.replace("4711", "X")', '"Removed"'])
+def test_edited_banner_copy_does_not_keep_redacted_words(edit, text):
+    sent = run(plain(), "m.html = BANNER + m.html", f"m.html = m.html.replace({edit})", f"m.text = {text}")
+    assert "4711" not in sent.html + sent.text
 
 
 @either_order
@@ -116,6 +124,10 @@ def test_deliberate_second_banner_in_the_text_stays():
     ("script", "expected"),
     [
         ("m.html = BANNER", BANNER),
+        ("if not (lambda: bool(m.html))(): m.html = BANNER", BANNER),
+        ('if (lambda: m.html == "")(): m.html = BANNER', BANNER),
+        ('if not m.html: m.html = BANNER; return\nx = ""', BANNER),
+        ('m.html = "A" + m.html\nm.html = BANNER', BANNER),
         ("if not m.html: m.html = BANNER", BANNER),
         ('if m.html.strip() == "": m.html = BANNER', BANNER),
         ("if m.html: return\nm.html = BANNER", BANNER),
