@@ -13,6 +13,7 @@ import io
 import logging
 import os
 import sys
+import time
 from pathlib import Path
 
 from mtaq.cli.parser import Subparsers, add_plain_command
@@ -32,6 +33,7 @@ from mtaq.runtime.loop import run_in_loop
 
 MAX_WORKERS = 1000
 MAX_TIMEOUT_S = 86_400
+_RESTART_DELAY_S = 5.0
 
 #: Only these are read, because the script's user may not be allowed to read the relay's certificates and keys.
 _KEYS = (
@@ -54,7 +56,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     add_argument("--deliver", action="store_true", help="with --queue: returning delivers the mail, as on the inbox")
     add_argument(
         "--timeout", metavar="SECONDS", type=_parse_timeout,
-        help="retry a message whose call takes longer; default: when RabbitMQ takes the message back",
+        help="retry a message whose call takes longer; default: none, until RabbitMQ takes the message back",
     )  # fmt: skip
     add_argument("--workers", metavar="N", type=_parse_workers, default=1, help="handle N messages at once; default: 1")
     add_argument("--reload", action="store_true", help="load the script again whenever it is edited")
@@ -139,7 +141,16 @@ def _run_script(args: argparse.Namespace) -> int:
     )
     restarter = Restarter()
     runner = ScriptRunner(args.file, options, reload=args.reload, state=restarter.inherited_state)
-    if (state := run_in_loop(runner.run(open_queues))) is not None:
+    try:
+        state = run_in_loop(runner.run(open_queues))
+    except (UnusableScript, BrokerError, OSError) as error:
+        if not restarter.has_restarted:
+            raise
+        # The outage that caused the timeout may also break the import, and there may be no service manager.
+        print_error("script", f"{error}\ntrying again in {_RESTART_DELAY_S:g} s", exits.FAILURE)
+        time.sleep(_RESTART_DELAY_S)
+        state = restarter.inherited_state
+    if state is not None:
         restarter.restart(state)
     return exits.OK
 

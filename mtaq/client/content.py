@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import weakref
 from collections.abc import AsyncIterator, Iterator, Mapping, MutableMapping
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 import orjson
@@ -30,6 +32,9 @@ if TYPE_CHECKING:
 _MIN_STORED_BYTES = 8 << 10
 _HEADER_SUMMARY_NAMES = ("from", "to", "cc", "subject", "date", "message-id", "headers")
 _CONTENT_NAMES = frozenset((*CONTENT_PROPERTIES, *STORED_PROPERTIES, "extracted", "size"))
+
+#: The messages that this thread or task could not read completely.
+UNREAD_MESSAGES: ContextVar[tuple[weakref.ref[Any], ...]] = ContextVar("unread_messages", default=())
 
 _log = logging.getLogger("mtaq.client")
 
@@ -166,6 +171,7 @@ class MessageContent(MutableMapping[str, Any]):
     def _record_limit(self, request: str, limit: str) -> None:
         """Record that *limit*, unless it is empty, hid some of what the script asked for with *request*."""
         if limit and not self._unread_reason:
+            UNREAD_MESSAGES.set((*(each for each in UNREAD_MESSAGES.get() if each() is not None), weakref.ref(self)))
             self._unread_reason = (
                 f"The script used message.{request}, but mtaq could not read all of the mail: it has {limit}"
             )

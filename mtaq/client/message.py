@@ -16,6 +16,7 @@ from typing import Any, Self
 
 import orjson
 
+from mtaq.client.content import UNREAD_MESSAGES
 from mtaq.client.decisions import build_bcc_copy, build_decided_copy, hold_forward
 from mtaq.client.editing import EditableMessage, overridable_property
 from mtaq.client.encoding import correlation_id, encode_json, resolve_priority, to_seconds
@@ -360,13 +361,13 @@ class Message(EditableMessage):
         if decision.action == "discard" and self.consumed.type == RESULT_TYPE:
             return []  # or it would add a step to the trace of the message that the result reports on
         properties, held = self._properties, withheld if decision.action == "hold" else []
-        recipients = [orjson.loads(forward.queue_message.body).get("recipient") for forward in held]
-        if recipients == [properties.get("recipient")]:  # a single copy also gets the edits after its forward
+        recipients = [str(orjson.loads(forward.queue_message.body).get("recipient")).lower() for forward in held]
+        if recipients == [self.recipient.lower()]:  # a single copy also gets the edits after its forward
             held = [
                 held[0]._replace(queue_message=self._encode(properties, self.outbox, held[0].queue_message.priority))
             ]
         copies = [hold_forward(forward, decision, utc_now()) for forward in held]
-        if properties.get("recipient") not in recipients:
+        if self.recipient.lower() not in recipients:
             decided_copy = build_decided_copy(properties, decision)
             copies.append(Publication(self.outbox, self._encode(decided_copy, self.outbox, None)))
         return copies
@@ -503,6 +504,19 @@ class Message(EditableMessage):
     @was_handed_out.setter
     def was_handed_out(self, value: bool) -> None:
         self.was_processed = value
+
+
+def is_copy_of_unread_mail(properties: Mapping[str, Any]) -> bool:
+    """Return whether a dictionary was made from a message that is about to be dead-lettered for a parser limit."""
+    for reference in UNREAD_MESSAGES.get():
+        message = reference()
+        if (
+            message is not None
+            and not message.is_settled
+            and message.get("message-id", "") == properties.get("message-id")
+        ):
+            return True
+    return False
 
 
 def copy_original(message: Message, headers: Headers) -> QueueMessage:

@@ -1,7 +1,8 @@
 """End the loop in which a script reports a failure by mail, that notice fails too, and the script reports that.
 
 Mail that is sent while handling a failure is numbered, counting on from the mail that failed. The first notices always
-get their results, and so does a short chain, such as one of fallback addresses.
+get their results, and so does a short chain, such as one of fallback addresses. A bounce inherits the number,
+because it may fail too.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ def number_notices(cause: Message, new_mail: Iterable[dict[str, Any]]) -> None:
         cause._notice_count += 1
         number = properties[NOTICE_PROPERTY] = earlier_count + cause._notice_count
         if earlier_count and number >= MAX_NOTICES and isinstance(queues := properties.get("queues") or {}, dict):
-            properties["queues"] = queues | dict.fromkeys(("results", "failure", "retry"))
+            properties["queues"] = queues | dict.fromkeys(("results", "failure", "retry", "dsn"))
             _log.warning(
-                "mail about failures keeps failing; to end the loop, the mail to %s gets no result",
+                "mail about failures keeps failing; to end the loop, the mail to %s gets no result or bounce",
                 properties["recipient"],
             )

@@ -25,7 +25,7 @@ from mtaq.client.encoding import encode_json, encode_new_message, new_copy_id, t
 from mtaq.client.environment import find_store_beside, storage_from_environment
 from mtaq.client.forwarding import Publication
 from mtaq.client.mail import build_outbox_messages
-from mtaq.client.message import Message
+from mtaq.client.message import Message, is_copy_of_unread_mail
 from mtaq.client.notices import number_notices
 from mtaq.client.prefetch import DEFAULT_PREFETCH
 from mtaq.client.registration import QueueRegistrar
@@ -325,6 +325,8 @@ class Queues:
             if message._withhold(queue, to_seconds(delay), priority):
                 return
             queue_message = message.encode(queue, priority)
+        elif is_copy_of_unread_mail(message):
+            return
         else:
             queue_message = encode_new_message(message, new_copy_id(), priority)
         await self._publish(Publication(queue, queue_message, to_seconds(delay)))

@@ -28,7 +28,7 @@ from mtaq.model.codec import encode_content
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import AttemptOutcome, Delivered, DsnFields, Failed, ResultItem
-from mtaq.model.script_decision import EXPIRY_DECISION
+from mtaq.model.script_decision import EXPIRY_DECISION, NOTICE_PROPERTY
 from mtaq.model.times import format_time, parse_time
 from mtaq.protocols.mime.headers import body_start
 from mtaq.protocols.reports.dsn_compose import MAX_RETURN_BYTES, compose_dsn, needs_smtputf8
@@ -205,6 +205,8 @@ def build_dsn(
         properties["smtputf8"] = True
     if message.requiretls:
         properties["requiretls"] = True
+    if NOTICE_PROPERTY in message.properties:  # see ``mtaq.client.notices``
+        properties[NOTICE_PROPERTY] = message.properties[NOTICE_PROPERTY]
     return DsnMessage(orjson.dumps(properties), dsn_fields["message-id"])
 
 

@@ -144,7 +144,9 @@ def build_expired_dead_letter(claimed: ClaimedMessage, inbox: str | None) -> Que
     delivery = claimed.delivery
     dead_letter = build_dead_letter(delivery, claimed.identity)
     headers = {**dead_letter.headers, **DEAD_QUEUE_HEADER.write(DEAD_QUEUE_HEADER.read(delivery.headers) or inbox)}
-    return replace(dead_letter, body=orjson.dumps(without_decision(load_outbox_json(delivery.body))), headers=headers)
+    properties = without_decision(load_outbox_json(delivery.body))
+    properties.pop("maxdelivertime", None)  # or requeuing it would fail it for good
+    return replace(dead_letter, body=orjson.dumps(properties), headers=headers)
 
 
 def add_reason(dead_letter: QueueMessage, reason: str) -> QueueMessage:

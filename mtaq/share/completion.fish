@@ -1052,7 +1052,7 @@ complete -c mtaq -n '_shtab_mtaq_using; and test $_shtab_mtaq_npos -eq 0' -a scr
 complete -c mtaq -n '_shtab_mtaq_using script' -s h -l help -d 'show this help message and exit'
 complete -c mtaq -n '_shtab_mtaq_using script' -l queue -x -d 'read this queue instead of the inbox; returning then deletes the message, unless you add --deliver'
 complete -c mtaq -n '_shtab_mtaq_using script' -l deliver -d 'with --queue: returning delivers the mail, as on the inbox'
-complete -c mtaq -n '_shtab_mtaq_using script' -l timeout -x -d 'retry a message whose call takes longer; default: when RabbitMQ takes the message back'
+complete -c mtaq -n '_shtab_mtaq_using script' -l timeout -x -d 'retry a message whose call takes longer; default: none, until RabbitMQ takes the message back'
 complete -c mtaq -n '_shtab_mtaq_using script' -l workers -x -d 'handle N messages at once; default: 1'
 complete -c mtaq -n '_shtab_mtaq_using script' -l reload -d 'load the script again whenever it is edited'
 complete -c mtaq -n '_shtab_mtaq_using script' -l try -x -d 'show what the script would do to this message (- for standard input), and send nothing'

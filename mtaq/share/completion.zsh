@@ -2340,7 +2340,7 @@ _shtab_mtaq_script_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
   "--queue[read this queue instead of the inbox\; returning then deletes the message, unless you add --deliver]:NAME:"
   "--deliver[with --queue\: returning delivers the mail, as on the inbox]"
-  "--timeout[retry a message whose call takes longer\; default\: when RabbitMQ takes the message back]:SECONDS:"
+  "--timeout[retry a message whose call takes longer\; default\: none, until RabbitMQ takes the message back]:SECONDS:"
   "--workers[handle N messages at once\; default\: 1]:N:"
   "--reload[load the script again whenever it is edited]"
   "--try[show what the script would do to this message (- for standard input), and send nothing]:MAIL.eml:"

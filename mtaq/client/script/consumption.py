@@ -219,7 +219,7 @@ class ScriptConsumption(Consumption):
     async def _run_retries(self, pause_s: float) -> None:
         while not await self._declare_retry_queues():  # noqa: ASYNC110  # only the broker can tell
             await asyncio.sleep(_DECLARE_INTERVAL_S)
-        await asyncio.sleep(_RETRY_START_DELAY_S)
+        await asyncio.sleep(max(_RETRY_START_DELAY_S, pause_s))
         self._retry_consumer = self._broker.consume(
             self._retry_queues.due_queue,
             prefetch=self._retry_worker_count + _EXTRA_RETRY_PREFETCH,
@@ -227,7 +227,6 @@ class ScriptConsumption(Consumption):
         )
         self._retry_status.is_consuming = True
         self._queues.report_on(self._retry_queues.due_queue, self._retry_status)
-        await asyncio.sleep(pause_s)
         for _ in range(self._retry_worker_count):
             self._retry_tasks.start(self._feed_retries())
 

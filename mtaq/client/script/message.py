@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import os
 from collections.abc import Awaitable, Iterable
 from datetime import timedelta
@@ -20,7 +21,7 @@ from mtaq.model.queue_message import RESULT_TYPE, QueueDelivery
 from mtaq.model.times import utc_now
 
 #: What returning does on a queue other than the inbox.
-REMOVAL_NOTICE = "deletes the message without delivering it (add --deliver if the script is a filter)"
+REMOVAL_NOTICE = "deletes the message without delivering it (add --deliver if the script filters mail)"
 UNUSED_EDIT_REASON = (
     "The script edited this message and then did nothing with it, so it was held instead of deleted. "
     "To deliver such mail, run the script with --deliver; to delete it, call message.discard()"
@@ -28,6 +29,8 @@ UNUSED_EDIT_REASON = (
 
 #: Assigning one of these prepares the mail for delivery, whereas a custom property may be the script's own note.
 _DELIVERY_PROPERTIES = (KNOWN_PROPERTIES | {"route"}) - {"extracted", "seen"}
+
+_log = logging.getLogger("mtaq.client")
 
 
 class ScriptMessage(Message):
@@ -134,6 +137,7 @@ def finish_message(message: ScriptMessage, returned: object) -> list[Publication
         elif _is_edit_wasted(message):
             message.is_strict = False  # the script did not ask for this copy, so it must not fail on it
             message.hold(UNUSED_EDIT_REASON)
+            _log.warning("%r was edited but not used, so it is held; see `mtaq release --list`", message)
     message.encode_decisions()
     message._is_settled = True  # a task or thread that the script left behind can add nothing
     return message._pending_forwards + ([] if is_unreadable(message) else message._new_mail)

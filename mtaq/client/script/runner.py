@@ -47,6 +47,8 @@ _CANCEL_GRACE_S = 5.0
 #: The process exits if its own event loop cannot run for this much longer than the timeout.
 _FROZEN_GRACE_S = 10.0
 _MAX_HUNG_MESSAGES = 200
+#: After this many timeouts on one mail, its other recipients skip their first try, which would stall all new mail.
+_MAX_TIMEOUTS_PER_MAIL = 2
 
 _log = logging.getLogger("mtaq.client")
 
@@ -113,10 +115,17 @@ class ScriptRunner:
         delivery = cast(TrackedDelivery, message.consumed)
         if self._state.hung_messages and (problem := self._state.hung_messages.pop(_identify(message), None)):
             self._consumption.settle(HandlerResult(message, CallTimeout(problem)))
+        elif self._state.hung_transactions and self._is_likely_to_hang(message):
+            error = CallTimeout("handle() timed out for other recipients of this mail")
+            self._consumption.settle(HandlerResult(message, error))
         elif message.redelivered and (call := self._find_stale_call(delivery)) is not None:
             call.redelivery = message
         else:
             self._submitted[delivery] = self._workers.submit(message)
+
+    def _is_likely_to_hang(self, message: ScriptMessage) -> bool:
+        timeout_count = self._state.hung_transactions.count(_identify_transaction(message))
+        return not message.tries and timeout_count >= _MAX_TIMEOUTS_PER_MAIL
 
     def _find_stale_call(self, redelivery: TrackedDelivery) -> Call | None:
         for delivery, call in self._submitted.items():
@@ -170,6 +179,9 @@ class ScriptRunner:
 
     def _fail_abandoned(self, call: Call, error: CallTimeout, duration_s: float) -> None:
         self._abandoned.append(call)
+        if not call.message.tries:
+            self._state.hung_transactions.append(_identify_transaction(call.message))
+            del self._state.hung_transactions[:-_MAX_HUNG_MESSAGES]
         self._cancelled_count += call.task is not None
         self._state.retry_pause_s = self._consumption.compute_retry_pause_s(duration_s) if call.message.tries else 0.0
         if call.message.consumed.is_stale:  # only its redelivery can be moved to the retry queue
@@ -216,6 +228,10 @@ class ScriptRunner:
                 self._workers.close()
                 self._workers = workers
                 _log.info("reloaded %s", self._path)
+
+
+def _identify_transaction(message: ScriptMessage) -> str:
+    return hash_queue_message(message.transaction_id, b"").hex()
 
 
 def _identify(message: ScriptMessage) -> str:

@@ -116,6 +116,38 @@ async def test_hung_calls_do_not_pile_up(queues, tmp_path, definition, hang, cou
         assert max(each["hung"] for each in await take_json(queues, "outbox", count)) <= 3
 
 
+async def test_restart_finishes_background_work_and_outlasts_a_failing_import(queues, tmp_path):
+    source = f"""
+        import concurrent.futures, pathlib, time
+        saved, pool = pathlib.Path({str(tmp_path / "saved")!r}), concurrent.futures.ThreadPoolExecutor()
+        if saved.exists():
+            saved.unlink()
+            raise ConnectionError("the database is down")
+        def handle(message):
+            if not message.tries:
+                pool.submit(lambda: time.sleep(4) or saved.touch())
+                time.sleep(1e6)
+    """
+    await queues.put("inbox", [mail(1)])
+    with running_handler(tmp_path, queues, source, "--timeout", "1") as script:
+        await queues.take("outbox", 1)
+        assert "the database is down" in script.output
+
+
+async def test_mail_to_many_recipients_costs_two_timeouts(queues, tmp_path):
+    source = """
+        import time
+        def handle(message):
+            if not message.tries:
+                print("HANGING")
+                time.sleep(1e6)
+    """
+    await queues.put("inbox", [mail(number) | {"mtaq:transaction-id": "one"} for number in range(50)])
+    with running_handler(tmp_path, queues, source, "--timeout", "2") as script:
+        assert len({each["message-id"] for each in await take_json(queues, "outbox", 50)}) == 50
+        assert script.output.count("HANGING") == 2
+
+
 async def test_time_in_the_queue_does_not_count(queues, tmp_path):
     source = """
         import time

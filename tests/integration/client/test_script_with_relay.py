@@ -5,9 +5,11 @@ import smtplib
 
 import pytest
 
+from mtaq.client.sync import connect
 from tests.support.cli import run_cli
 from tests.support.handler_script import HandlerScript
 from tests.support.instance import Relay, Sink, wait_until
+from tests.support.ports import free_port
 
 SOURCE = """
     import os
@@ -81,7 +83,9 @@ def test_expired_mail_without_a_bounce_can_be_requeued_to_the_script(request, tm
 
     with smtplib.SMTP("127.0.0.1", relay.port) as client:
         for sender in ("", "ann@example.org"):
-            client.sendmail(sender, "bob@example.net", "Subject: hi\r\n\r\n" + "stored line\r\n" * 2000)
+            client.sendmail(
+                sender, "bob@example.net", "x-mq-maxdelivertime: 2001-01-01 00:00:00\r\n\r\n" + "stored line\r\n" * 2000
+            )
     wait_until(lambda: count("failures") == 2 and count("dead") == 1, "both results and one dead letter")
     wait_until(lambda: "the ticket database is down" in run("queue", "peek", "dead"), "the reason")
     (tmp_path / "fixed").touch()
@@ -89,3 +93,28 @@ def test_expired_mail_without_a_bounce_can_be_requeued_to_the_script(request, tm
         lambda: run("requeue") and [each for each in sink.contents() if b"X-Length" in each], "the delivery"
     )
     assert content.count(b"stored line") == 2000
+
+
+def test_failure_notices_end_although_their_bounces_fail_too(request, tmp_path):
+    source = """
+        def handle(message):
+            print("failure of notice", message.get("mtaq:notice", 0))
+            message.send("From: gone@example.org\\nTo: gone@example.org\\n\\nNot delivered")
+    """
+    address = f"embedded://{tmp_path}/queue"
+    relay = Relay(
+        tmp_path, address, smarthost="127.0.0.1", smarthost_port=free_port(), rabbitmq_inbox="outbox",
+        rabbitmq_dsn="outbox", rabbitmq_failure="failures",
+    )  # fmt: skip
+    relay.write_configuration()
+    config = f"--config={relay.configuration}"
+    assert run_cli("suppress", "add", "gone@example.org", config).returncode == 0
+    script = HandlerScript(tmp_path, address, source, "--queue", "failures")
+    for program in (relay, script):
+        request.addfinalizer(program.cleanup)
+        program.start()
+    relay.wait_ready()
+    with connect(address) as queues:
+        queues.send("Subject: hi\n\nhello", "gone@example.org", envelope="")
+    wait_until(lambda: len(relay.events("delivery.failed")) >= 1 + 2 + 4 + 8 + 8, "all notices and bounces")
+    assert [script.output.count(f"failure of notice {number}") for number in range(5)] == [1, 2, 4, 8, 0]

@@ -127,7 +127,7 @@ def test_hold_keeps_the_message_itself_beside_copies_for_others():
 
 
 def test_correct_hold_after_one_forward_includes_later_edits():
-    [copy] = list_held("m.forward(); m.subject = 'checked'; m.hold('why')")
+    [copy] = list_held("m.forward(); m.subject = 'checked'; m.recipient = m.recipient.upper(); m.hold('why')")
     assert b"Subject: checked" in copy.content
 
 
@@ -175,7 +175,10 @@ def test_partly_read_mail_is_dead_lettered_unchanged(action, queue):
     assert "1,000" in DEAD_REASON_HEADER.read(dead_letter.consumed.headers)
 
 
-@pytest.mark.parametrize("action", ["m.forward()", "queues.publish('outbox', m)", "m.ack()", "1 / 0"])
+@pytest.mark.parametrize(
+    "action",
+    ["m.forward()", "queues.publish('outbox', m)", "queues.publish('outbox', {**m, 'x': 1})", "m.ack()", "1 / 0"],
+)
 def test_loop_dead_letters_partly_read_mail_once(action):
     published = run_loop(f"m.attachments; {action}", HUGE_MAIL, raise_errors=False)
     assert (len(published["outbox"]), len(published["dead"])) == (0, 1)
