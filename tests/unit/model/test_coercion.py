@@ -124,7 +124,7 @@ def test_numeric_password_is_masked_in_result() -> None:
 
 def test_every_outbox_property_has_a_type_conversion_unless_exempt() -> None:
     newer_names = {"route", "list", "feedback"}  # released scripts may have their own, of any type
-    exempt_names = {*CONTENT_PROPERTIES, *STORED_PROPERTIES, *newer_names, "mtaq:decision", "mtaq:notes"}
+    exempt_names = {*CONTENT_PROPERTIES, *STORED_PROPERTIES, *newer_names, "mtaq:decision", "mtaq:notes", "mtaq:notice"}
     assert set(_COERCERS) == {row.name for row in OUTBOX} - exempt_names
 
 

@@ -97,6 +97,7 @@ FULL_OUTBOX: dict[str, Any] = {
     "idempotency-key": "invoice 4711",
     "idempotency-scope": "shop",
     "mtaq:notes": ["checked"],
+    "mtaq:notice": 1,
     "headers": {"remove": "X-A", "replace": {"X-B": "b"}, "prepend": {"X-C": ["c", "d"]}, "append": {"X-E": "e"}},
     "keepmime": True,
     "body": "8bitmime",
