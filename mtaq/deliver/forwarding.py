@@ -39,7 +39,7 @@ _BASE_DOMAIN = re.compile(r"(?:^|\.)([^.]+\.(?:(?:ac|co|com|edu|gov|ne|net|or|or
 _is_plain_address = re.compile(r"[a-z0-9_+-]+(?:\.[a-z0-9_+-]+)*@[^@]+").fullmatch
 #: Everything that a lenient parser might take for a From header, up to the next well-formed header.
 _find_from_lines = re.compile(
-    r"(?<![\w-])f[\0-\x1f\x7f]*+r[\0-\x1f\x7f]*+o[\0-\x1f\x7f]*+m[^a-z:]*+:(?:[^\n]++|\n(?![\w-]+:))*+", re.ASCII
+    r"(?<![\w-])f[\0-\x1f\x7f]*+r[\0-\x1f\x7f]*+o[\0-\x1f\x7f]*+m[^a-z:]*+:(?>(?:[^\n]++|\n(?![\w-]+:))*)", re.ASCII
 ).findall
 _MAX_SEARCHED_BYTES = 65_536
 
