@@ -50,7 +50,7 @@ class MessageContent(MutableMapping[str, Any]):
 
     _json: dict[str, Any]
     #: The properties that the script has assigned since it last read or published the mail; ``mime`` is any content.
-    _unused_edits: set[str]
+    _unused_edits: frozenset[str] = frozenset()
     _editor: BodyEditor | None = None
     _editor_source: list[Any] | None = None  # the content properties that the editor matches
     _true_extracted: dict[str, Any] | None = None  # ``extracted`` without any changes that the script makes to it
@@ -98,12 +98,12 @@ class MessageContent(MutableMapping[str, Any]):
 
     def _record_read(self, name: str = "mime") -> None:
         """Record a read of the property *name*. Merely logging an ID or an address does not use the edits."""
-        if name in self._unused_edits or name in _CONTENT_NAMES:
-            self._unused_edits.clear()
+        if self._unused_edits and (name in self._unused_edits or name in _CONTENT_NAMES):
+            self._unused_edits = frozenset()
 
     def _record_edit(self, name: str = "mime") -> None:
         """Record an edit, even one that changed nothing in this mail. Call it last, because edits also read."""
-        self._unused_edits.add(name)
+        self._unused_edits |= {name}
 
     def blocks(self) -> Iterator[bytes]:
         """Yield the raw content in chunks, so that a large message in the store is never in memory as a whole.

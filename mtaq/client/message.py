@@ -120,7 +120,6 @@ class Message(EditableMessage):
         self.amqp_id = self.origin or str(uuid.uuid4())
         vars(self).update(
             _json=properties,
-            _unused_edits=set(),
             _identity=identify(self.amqp_id, consumed.body, properties),  # before the script changes anything
             _received_mail=snapshot_mail(properties),
             _original_key=properties.get("key"),
@@ -408,7 +407,7 @@ class Message(EditableMessage):
         """Encode a copy of this message for *queue*, keeping its trace context, priority and identity."""
         if queue == self.outbox or self.is_strict:  # another queue's consumer may want a changed ``extracted``
             self._review_edits()
-        self._unused_edits.clear()
+        self._record_read()
         return self._encode(self._properties, queue, priority)
 
     def _encode(self, properties: Mapping[str, Any], queue: str, priority: int | None) -> QueueMessage:
