@@ -391,6 +391,13 @@ async def _decision(directory: Path) -> None:
         )
 
 
+@case("mtaq:notice")
+async def _notice(directory: Path) -> None:
+    async with harness(directory) as scenario:
+        await scenario.outcome("failure", **{"mtaq:decision": {"action": "reject"}, "mtaq:notice": 2})
+        assert scenario.delivery.queues.stored["failure"][0].json["mtaq:notice"] == 2
+
+
 def signature_tags(content: bytes, name: bytes) -> list[dict[str, str]]:
     """Return the tags of each header called *name*."""
     unfolded = content.partition(b"\r\n\r\n")[0].replace(b"\r\n ", b" ").replace(b"\r\n\t", b" ")
